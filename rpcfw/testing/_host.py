@@ -100,8 +100,9 @@ class Life:
 
     def local(self, true_s: float, /) -> float:
         """Convert a time on the simulation's clock to the time on this host's clock, which may drift."""
+        # This is `Host.local`, inlined because it runs for every call of `loop.time()`.
         host = self.host
-        return host._local_from + (true_s - host._true_from) * host._rate
+        return host._local_base_s + (true_s - host._global_base_s) * host._rate
 
     def true(self, local_s: float, /) -> float:
         """Convert a time on this host's clock, which may drift, to the time on the simulation's clock."""
@@ -137,11 +138,12 @@ class Host:
         self._main: Main | None = None
         self._life: Life | None = None
         self._paused = False
+        # The futures that `crash_at` has returned, by crash point.
         self._armed: dict[str, list[asyncio.Future[None]]] = {}
         # The clock's rate, and the global and local times at which it was last changed.
         self._rate = 1.0
-        self._true_from = START_S
-        self._local_from = START_S
+        self._global_base_s = START_S
+        self._local_base_s = START_S
 
     def __repr__(self) -> str:
         state = "paused" if self._paused else "up"
@@ -168,19 +170,19 @@ class Host:
 
     def local(self, true_s: float) -> float:
         """Convert a time on the simulation's clock to the time on this host's clock, which may drift."""
-        return self._local_from + (true_s - self._true_from) * self._rate
+        return self._local_base_s + (true_s - self._global_base_s) * self._rate
 
     def true(self, local_s: float) -> float:
         """Convert a time on this host's clock, which may drift, to the time on the simulation's clock."""
-        return self._true_from + (local_s - self._local_from) / self._rate
+        return self._global_base_s + (local_s - self._local_base_s) / self._rate
 
     def drift(self, rate: float) -> None:
         """Simulate clock drift by running the host's clock at `rate` times normal speed."""
         if not rate > 0:
             raise ValueError(f"rate must be a positive number, got {rate!r}")
         now = self._loop.global_time()
-        self._local_from = self.local(now)
-        self._true_from = now
+        self._local_base_s = self.local(now)
+        self._global_base_s = now
         self._rate = rate
         if self._life is not None:
             self._loop.clock_changed(self._life)
@@ -221,7 +223,7 @@ class Host:
         self._life.mains.add(task)  # asyncio itself keeps no reference to tasks
         task.add_done_callback(self._life.mains.discard)
         # An empty context belongs to no host, so the result is delivered even if the calling host is paused or crashes.
-        task.add_done_callback(lambda ended: _pass_on(ended, result), context=Context())
+        task.add_done_callback(lambda ended: _copy_outcome(ended, result), context=Context())
         return result
 
     def _main_ended(self, result: asyncio.Future[Any]) -> None:
@@ -245,18 +247,18 @@ class Host:
         self.crashes += 1
         self._life, self._paused = None, False
         tasks = self._loop.tasks(life)
-        kept: list[Any] = [*life.left, *tasks]
+        to_discard: list[Any] = [*life.left, *tasks]
         life.left.clear()
         for line in self._disk.crash(torn=torn, bit_rot=bit_rot):
             self._watcher.saw("disk", self.name, line)
         self._disk.powered = False  # code on other hosts must not use the disk either
-        closing = [_forget(task) for task in tasks]
+        coroutine_closers = [_forget(task) for task in tasks]
         life.mains.clear()
         # `discard` can only skip the finalizers of objects to which it holds the last reference.
         del tasks
-        discard(closing, kept)
+        discard(coroutine_closers, to_discard)
         for result in [*life.results]:
-            if not result.done():  # a finished task is only removed in the next iteration
+            if not result.done():  # a completed future stays in `results` until its callbacks run
                 result.set_exception(Crashed(f"{self.name} crashed"))
                 result.exception()  # mark the exception as retrieved
 
@@ -371,7 +373,7 @@ def _forget(task: asyncio.Task[Any]) -> Callable[[], object]:
     return task.get_coro().close
 
 
-def _pass_on(task: asyncio.Task[Any], result: asyncio.Future[Any]) -> None:
+def _copy_outcome(task: asyncio.Task[Any], result: asyncio.Future[Any]) -> None:
     if result.done():
         return
     if task.cancelled():

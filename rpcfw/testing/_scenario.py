@@ -90,7 +90,9 @@ def find(target: str) -> Scenario:
     module = _import(where)
     scenario = vars(module).get(name)
     if scenario is None:
-        known = ", ".join(f"{where}:{name}" for name, value in vars(module).items() if _fits(value, module))
+        known = ", ".join(
+            f"{where}:{name}" for name, value in vars(module).items() if _is_scenario(value, module)
+        )
         raise ScenarioError(
             f"scenario {name!r} not found in {where}; "
             + (f"available scenarios: {known}" if known else "the module defines no scenarios")
@@ -151,7 +153,7 @@ def in_words(error: BaseException) -> str:
     return "\n".join([f"{head}{place}", *rest, "", trace])[:_MAX_ERROR_CHARS]
 
 
-def _fits(value: Any, module: ModuleType) -> bool:
+def _is_scenario(value: Any, module: ModuleType) -> bool:
     """Return whether `value` is an async function that takes one argument and is defined in `module`."""
     if not inspect.iscoroutinefunction(value) or value.__module__ != module.__name__:
         return False

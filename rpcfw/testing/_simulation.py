@@ -83,7 +83,7 @@ class Simulation:
         self.fails_on: type[BaseException] | tuple[type[BaseException], ...] = ()
         self._duplicates = Duplicates(self.loop.rng("duplicates"), self.trace)
         # For each host, the futures of the crashes scheduled with `crash_at`, which `pass_points` cancels.
-        self._waiting: dict[str, list[asyncio.Future[None]]] = {}
+        self._scheduled_crashes: dict[str, list[asyncio.Future[None]]] = {}
         self._failure: asyncio.Future[BaseException] | None = None
 
     @property
@@ -144,14 +144,14 @@ class Simulation:
 
     def crash_at(self, host: str, point: str) -> None:
         """Crash a host the next time its code calls `crash_point(point)`."""
-        self._waiting.setdefault(host, []).append(self.hosts[host].crash_at(point))
+        self._scheduled_crashes.setdefault(host, []).append(self.hosts[host].crash_at(point))
 
     async def pass_points(self, host: str) -> bool:
         """Cancel any crashes that were scheduled for a host with `crash_at`.
 
         If the host is down, restart it and return True.
         """
-        for crashed in self._waiting.pop(host, ()):
+        for crashed in self._scheduled_crashes.pop(host, ()):
             crashed.cancel()
         was_down = not self.hosts[host].is_up
         if was_down:

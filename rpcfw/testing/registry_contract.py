@@ -79,7 +79,7 @@ def name_of(check: Callable[..., Any]) -> str:
 
 async def a_watch_shows_what_is_offered(place: Offers) -> None:
     """Check that `Registry.watch` immediately yields the existing servers with their weights."""
-    one, two = _plain(7001, 100), _plain(7002, 7)
+    one, two = _endpoint(7001, 100), _endpoint(7002, 7)
     await place.offer(ORDERS, [one, two])
     async with watching(place) as (registry, watch):
         await watch.until_endpoints(one, two)
@@ -88,7 +88,7 @@ async def a_watch_shows_what_is_offered(place: Offers) -> None:
 
 async def a_watch_shows_each_change(place: Offers) -> None:
     """Check that `Registry.watch` yields the full list of servers whenever a server is added, removed or reweighted."""
-    one, two = _plain(7001, 100), _plain(7002, 7)
+    one, two = _endpoint(7001, 100), _endpoint(7002, 7)
     await place.offer(ORDERS, [one])
     async with watching(place) as (_, watch):
         await watch.until_endpoints(one)
@@ -96,13 +96,13 @@ async def a_watch_shows_each_change(place: Offers) -> None:
         await watch.until_endpoints(one, two)
         await place.offer(ORDERS, [two])
         await watch.until_endpoints(two)
-        await place.offer(ORDERS, [_plain(7002, 30)])
-        await watch.until_endpoints(_plain(7002, 30))
+        await place.offer(ORDERS, [_endpoint(7002, 30)])
+        await watch.until_endpoints(_endpoint(7002, 30))
 
 
 async def what_is_offered_is_of_its_service(place: Offers) -> None:
     """Check that the servers of one service are not listed for another."""
-    one, two = _plain(7001, 100), _plain(7002, 100)
+    one, two = _endpoint(7001, 100), _endpoint(7002, 100)
     await place.offer(ORDERS, [one])
     await place.offer(STOCK, [two])
     async with watching(place) as (_, orders), watching(place, STOCK) as (_, stock):
@@ -118,11 +118,11 @@ async def a_reader_refuses_registrations(place: Offers) -> None:
 
 async def closing_a_reader_ends_its_watches(place: Offers) -> None:
     """Check that the `watch` iterators of a read-only registry stop once the registry is closed."""
-    await place.offer(ORDERS, [_plain(7001, 100)])
+    await place.offer(ORDERS, [_endpoint(7001, 100)])
     await _closing_ends_watches(place, 1)
 
 
-def _plain(port: int, weight: int) -> Endpoint:
+def _endpoint(port: int, weight: int) -> Endpoint:
     return Endpoint.parse(f"tcp://127.0.0.1:{port}?weight={weight}")
 
 
@@ -350,13 +350,13 @@ async def a_dead_servers_registration_goes(place: Leases) -> None:
     alive, dead = registration(7001), registration(7002)
     async with opened(place) as server, watching(place) as (_, watch):
         dying = place.open()
-        ended = contextlib.AsyncExitStack()
-        await ended.enter_async_context(dying.register(dead))
+        registrations = contextlib.AsyncExitStack()
+        await registrations.enter_async_context(dying.register(dead))
         async with server.register(alive):
             await watch.until(alive, dead)
             await place.crash(dying)
             await watch.until(alive)
-            await ended.aclose()
+            await registrations.aclose()
             await dying.close()
 
 
@@ -367,9 +367,9 @@ async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
     other = registration(7002)
     async with opened(place) as server, watching(place) as (_, watch):
         dying, witness = place.open(), place.open()
-        ended = contextlib.AsyncExitStack()
-        await ended.enter_async_context(dying.register(old))
-        await ended.enter_async_context(witness.register(other))
+        registrations = contextlib.AsyncExitStack()
+        await registrations.enter_async_context(dying.register(old))
+        await registrations.enter_async_context(witness.register(other))
         await watch.until(old, other)
         await place.crash(dying)
         async with server.register(new):
@@ -377,7 +377,7 @@ async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
             # The expiry of `old` must have no visible effect. Once `other` disappears, `old` has expired too.
             await place.crash(witness)  # this server's lease expires later
             await watch.until(new)
-            await ended.aclose()
+            await registrations.aclose()
         await dying.close()
         await witness.close()
 

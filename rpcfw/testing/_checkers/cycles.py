@@ -65,85 +65,88 @@ class Graph:
 
     def _cycles_in(self, scc: list[int]) -> Iterator[Cycle]:
         found = False
-        # Each cycle has one edge of the type `needed` and of no type in `unless`. Its other edges are in `mask`.
-        # `unless` avoids reporting a cycle again as a milder kind: an edge that is both WW and WR only counts as WW.
-        for kind, mask, needed, unless in (
+        # A cycle consists of an edge of the type `defining_type`, and a path back that only uses `path_types`.
+        # `stronger_types` avoids reporting it again as a milder kind: an edge that is both WW and WR only counts as WW.
+        for kind, path_types, defining_type, stronger_types in (
             (CycleKind.G0, ORDER, WW, 0),
             (CycleKind.G1C, FLOW, WR, ORDER),
             (CycleKind.G_SINGLE, FLOW, RW, FLOW),
         ):
-            cycle = self._shortest(kind, self._closing(scc, mask, needed, unless), set(scc), mask)
+            edges = self._edges_in_cycles(scc, path_types, defining_type, stronger_types)
+            cycle = self._shortest_cycle(kind, edges, set(scc), path_types)
             if cycle is not None:
                 found = True
                 yield cycle
         if not found:
-            edges = self._edges(scc, set(scc), RW, FLOW)
-            cycle = self._shortest(CycleKind.G2, edges, set(scc), FLOW | RW)
+            edges = self._edges(scc, set(scc), defining_type=RW, stronger_types=FLOW)
+            cycle = self._shortest_cycle(CycleKind.G2, edges, set(scc), FLOW | RW)
             if cycle is not None:
                 yield cycle
 
     def _edges(
-        self, nodes: Iterable[int], within: set[int], needed: int, unless: int
+        self, nodes: Iterable[int], within: set[int], defining_type: int, stronger_types: int
     ) -> list[tuple[int, int]]:
         """Return the edges of the given dependency type."""
-        # An edge is excluded if the same two nodes are also connected by one of the types in `unless`.
+        # An edge is excluded if the same two nodes are also connected by one of the types in `stronger_types`.
         return [
             (first, second)
             for first in nodes
             for second, kinds in self.after[first].items()
-            if kinds & needed and not kinds & unless and second in within
+            if kinds & defining_type and not kinds & stronger_types and second in within
         ]
 
-    def _closing(self, scc: list[int], mask: int, needed: int, unless: int) -> list[tuple[int, int]]:
-        """Return the edges that `_edges` selects with `needed` and `unless`, if they are part of a cycle."""
-        # The other edges of the cycle must have one of the types in `mask`. Edges are checked in batches, using a bit
-        # set to track reachability between strongly connected components.
+    def _edges_in_cycles(
+        self, scc: list[int], path_types: int, defining_type: int, stronger_types: int
+    ) -> list[tuple[int, int]]:
+        """Return those edges from `_edges` that are part of a cycle."""
+        # The rest of the cycle may only use `path_types`. Edges are checked in batches, using a bit set to track
+        # reachability between strongly connected components.
         within = set(scc)
-        components = self._components(scc, mask, within)
-        place = {node: number for number, component in enumerate(components) for node in component}
+        components = self._components(scc, path_types, within)
+        component_of = {node: number for number, component in enumerate(components) for node in component}
         closing: list[tuple[int, int]] = []
-        edges = self._edges(scc, within, needed, unless)
+        edges = self._edges(scc, within, defining_type, stronger_types)
         for start in range(0, len(edges), _EDGES_AT_A_TIME):
             batch = edges[start : start + _EDGES_AT_A_TIME]
             # Bit `i` of `reaches[c]` is set if component `c` can reach the start of `batch[i]`. An edge is part of a
             # cycle if its end can reach its start.
             reaches = [0] * len(components)
             for bit, (first, _) in enumerate(batch):
-                reaches[place[first]] |= 1 << bit
+                reaches[component_of[first]] |= 1 << bit
             for number, component in enumerate(components):  # the successors of a component come before it
                 for node in component:
                     for second, kinds in self.after[node].items():
-                        if kinds & mask and second in within:
-                            reaches[number] |= reaches[place[second]]
-            closing += [edge for bit, edge in enumerate(batch) if reaches[place[edge[1]]] >> bit & 1]
+                        if kinds & path_types and second in within:
+                            reaches[number] |= reaches[component_of[second]]
+            closing += [edge for bit, edge in enumerate(batch) if reaches[component_of[edge[1]]] >> bit & 1]
         return closing
 
-    def _shortest(
-        self, kind: CycleKind, edges: list[tuple[int, int]], within: set[int], mask: int
+    def _shortest_cycle(
+        self, kind: CycleKind, edges: list[tuple[int, int]], within: set[int], path_types: int
     ) -> Cycle | None:
         """Return the shortest cycle that starts with one of the given edges, or None if no cycle is found."""
-        # The rest of the cycle may only use the edge types in `mask`. In a large graph, only the first few edges are
+        # The rest of the cycle may only use `path_types`. In a large graph, only the first few edges are
         # tried, to limit the running time.
         best: list[int] | None = None
         for first, second in edges[: max(1, _NODES_WALKED // len(within))]:
-            path = self._path(second, first, within, mask)
+            path = self._shortest_path(second, first, within, path_types)
             if path is not None and (best is None or len(path) < len(best)):
                 best = path
         if best is None:
             return None
         nodes = [best[-1], *best[:-1]]  # the edge itself first, then the way back
-        needed = {CycleKind.G0: WW, CycleKind.G1C: WR}.get(kind, RW)
+        defining_type = {CycleKind.G0: WW, CycleKind.G1C: WR}.get(kind, RW)
         kinds = [self.after[node][nodes[(hop + 1) % len(nodes)]] for hop, node in enumerate(nodes)]
-        return Cycle(kind, tuple(nodes), (needed, *map(_strongest, kinds[1:])))
+        return Cycle(kind, tuple(nodes), (defining_type, *map(_strongest, kinds[1:])))
 
-    def _path(self, start: int, goal: int, within: set[int], mask: int) -> list[int] | None:
+    def _shortest_path(self, start: int, goal: int, within: set[int], path_types: int) -> list[int] | None:
         came_from = {start: start}
         front = [start]
         while front and goal not in came_from:
             following: list[int] = []
             for node in front:
                 for second, kinds in self.after[node].items():
-                    if kinds & mask and second in within and second not in came_from:
+                    if kinds & path_types and second in within and second not in came_from:
                         came_from[second] = node
                         following.append(second)
             front = following
@@ -154,8 +157,12 @@ class Graph:
             path.append(came_from[path[-1]])
         return path[::-1]
 
-    def _components(self, nodes: Iterable[int], mask: int, within: set[int] | None = None) -> list[list[int]]:
-        """Return the strongly connected components in reverse topological order, using the edge types in `mask`."""
+    def _components(
+        self, nodes: Iterable[int], path_types: int, within: set[int] | None = None
+    ) -> list[list[int]]:
+        """Return the strongly connected components in reverse topological order, following only `path_types`."""
+        # Tarjan's algorithm. `number` is the order of discovery, and `low` is the lowest number of an open node that
+        # a node is known to reach. A node is open until it is assigned to a component. `walk` replaces recursion.
         number: dict[int, int] = {}
         low: dict[int, int] = {}
         open_nodes: list[int] = []
@@ -171,7 +178,7 @@ class Graph:
             while walk:
                 node, edges = walk[-1]
                 for second, kinds in edges:
-                    if not kinds & mask or (within is not None and second not in within):
+                    if not kinds & path_types or (within is not None and second not in within):
                         continue
                     if second not in number:
                         number[second] = low[second] = len(number)
@@ -193,9 +200,9 @@ class Graph:
         return components
 
 
-# Limits the size of the bit sets in `_closing`. It does not affect the result.
+# Limits the size of the bit sets in `_edges_in_cycles`. It does not affect the result.
 _EDGES_AT_A_TIME = 512
-# The approximate number of nodes that `_shortest` may visit. A lower limit can only make the reported cycle longer.
+# About how many nodes `_shortest_cycle` may visit. A lower limit can only make the reported cycle longer.
 _NODES_WALKED = 100_000
 
 

@@ -113,21 +113,21 @@ def check_linearizable(
     Raises:
         ValueError: if the model does not support an operation.
     """
-    parts: dict[Hashable, list[Operation]] = {}
+    by_key: dict[Hashable, list[Operation]] = {}
     checked = 0
     for operation in history:
         checked += 1
         if operation.status != "fail":
-            parts.setdefault(freeze(operation.key), []).append(operation)
+            by_key.setdefault(freeze(operation.key), []).append(operation)
     counterexamples: list[Counterexample] = []
     undecided: list[Hashable] = []
-    for key, part in parts.items():
-        linearizable = Search(part, model, max_configurations).run()
+    for key, key_history in by_key.items():
+        linearizable = Search(key_history, model, max_configurations).run()
         if linearizable is None:
             undecided.append(key)
         elif not linearizable:
             minimise = len(counterexamples) < _MAX_MINIMISED
-            counterexamples.append(_explain(key, part, model, _EXPLAIN_STEPS if minimise else 0))
+            counterexamples.append(_explain(key, key_history, model, _EXPLAIN_STEPS if minimise else 0))
     return LinearizabilityResult(checked, tuple(counterexamples), tuple(undecided))
 
 
@@ -138,29 +138,28 @@ _EXPLAIN_STEPS = 1_000_000
 _MAX_SHOWN = 30
 
 
-def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int) -> Counterexample:
+def _explain(key: Hashable, key_history: list[Operation], model: Model, max_steps: int) -> Counterexample:
     """Reduce a non-linearizable history to a counterexample that contains only the conflicting operations."""
     steps_left = max_steps
 
-    def conflicts(known: list[Operation], free: list[Operation]) -> bool:
-        """Return whether the results of `known` are impossible, whatever the outcomes of `free` were."""
+    def conflicts(known: list[Operation], others: list[Operation]) -> bool:
+        """Return whether the results of `known` are impossible, whatever the outcomes of `others` were."""
         nonlocal steps_left
-        weak = [replace(operation, status="unknown", result=None) for operation in free]
-        search = Search([*known, *weak], model, MAX_CONFIGURATIONS, steps_left)
+        search = Search([*known, *_without_outcomes(others)], model, MAX_CONFIGURATIONS, steps_left)
         linearizable = search.run()
         steps_left = int(search.steps_left)
-        return linearizable is False
+        return linearizable is False  # None means that the search reached a limit
 
-    by_return = sorted((operation for operation in part if operation.status == "ok"), key=return_time)
-    # The first `high` returns have no valid order; the first `low - 1` may have one.
+    by_return = sorted((operation for operation in key_history if operation.status == "ok"), key=return_time)
+    # Use binary search to find the earliest return at which the history has no valid order.
     low, high = 1, len(by_return)
     while low < high and steps_left > 0:
         middle = (low + high) // 2
-        if conflicts(*_prefix(part, by_return, middle)):
+        if conflicts(*_prefix(key_history, by_return, middle)):
             high = middle
         else:
             low = middle + 1
-    needed, free = _prefix(part, by_return, high)
+    needed, others = _prefix(key_history, by_return, high)
     # The conflict appears when the last of these operations returns, so that operation is always kept.
     culprit = needed.pop()
     # Drop operations in ever smaller chunks while the conflict remains. Try the reads first, because a counterexample
@@ -171,39 +170,49 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
         start = 0
         while start < len(needed) and steps_left > 0:
             trial = needed[:start] + needed[start + chunk :]
-            if conflicts([*trial, culprit], free + needed[start : start + chunk]):
-                needed, free = trial, free + needed[start : start + chunk]
+            if conflicts([*trial, culprit], others + needed[start : start + chunk]):
+                needed, others = trial, others + needed[start : start + chunk]
             else:
                 start += chunk
         if chunk == 1:
             break
         chunk //= 2
     needed = sorted([*needed, culprit], key=lambda operation: operation.called)
-    return Counterexample(key, tuple(needed), len(free), steps_left > 0, _describe(key, needed, free, model))
+    return Counterexample(
+        key,
+        tuple(needed),
+        others=len(others),
+        minimal=steps_left > 0,
+        text=_describe(key, needed, others, model),
+    )
+
+
+def _without_outcomes(operations: list[Operation]) -> list[Operation]:
+    """Return copies with an unknown outcome, which a search may either use or leave out."""
+    # Simply removing a write from a counterexample would create a false conflict with the reads that saw its value.
+    return [replace(operation, status="unknown", result=None) for operation in operations]
 
 
 def _prefix(
-    part: list[Operation], by_return: list[Operation], count: int
+    key_history: list[Operation], by_return: list[Operation], count: int
 ) -> tuple[list[Operation], list[Operation]]:
     """Split a history at the time when `count` operations had returned, into completed and pending operations."""
-    # Returns two lists: the completed operations, sorted by return time, and the operations that were still pending.
     end = return_time(by_return[count - 1])
     known = by_return[:count]
     returned = set(map(id, known))
     return known, [
-        operation for operation in part if operation.called <= end and id(operation) not in returned
+        operation for operation in key_history if operation.called <= end and id(operation) not in returned
     ]
 
 
-def _describe(key: Hashable, needed: list[Operation], free: list[Operation], model: Model) -> str:
+def _describe(key: Hashable, needed: list[Operation], others: list[Operation], model: Model) -> str:
     lines = [f"key {shorten(key)}: no order explains these {len(needed)} operations:"]
-    if free:
-        lines[0] = lines[0][:-1] + f", regardless of the other {len(free)}:"
+    if others:
+        lines[0] = lines[0][:-1] + f", regardless of the other {len(others)}:"
     if len(needed) > _MAX_SHOWN:
         lines.append(f"  .. {len(needed) - _MAX_SHOWN} earlier ones")
     lines += [f"  {operation}" for operation in needed[-_MAX_SHOWN:]]
-    weak = [replace(operation, status="unknown", result=None) for operation in free]
-    search = Search([*needed, *weak], model, MAX_CONFIGURATIONS, _EXPLAIN_STEPS)
+    search = Search([*needed, *_without_outcomes(others)], model, MAX_CONFIGURATIONS, _EXPLAIN_STEPS)
     search.run(keep_longest=True)
     ordered = set(map(id, search.longest))
     left = [operation for operation in needed if id(operation) not in ordered]

@@ -150,12 +150,12 @@ class _Check:
         for number, operation in enumerate(operations):
             self._record(number, _read_steps(operation))
         for record in self.keys.values():
-            self._commit_seen(record)
+            self._infer_commits(record)
         for key, record in self.keys.items():
             if self._find_order(key, record):
-                self._depend(key, record)
+                self._add_key_dependencies(key, record)
         if strict:
-            self._depend_on_time()
+            self._add_real_time_dependencies()
 
     def report(self) -> Report:
         """Return all anomalies, with cycles last."""
@@ -166,10 +166,10 @@ class _Check:
                 following = (hop + 1) % len(names)
                 reason = self._reason(names[hop], names[following], (node, cycle.nodes[following], kind))
                 lines.append(f"{names[hop]} before {names[following]}: {reason}")
-            self._found(Kind(cycle.kind.value), cycle.nodes, "\n".join(lines))
+            self._add_anomaly(Kind(cycle.kind.value), cycle.nodes, "\n".join(lines))
         return Report(len(self.operations), tuple(self.anomalies))
 
-    def _found(self, kind: Kind, transactions: Iterable[int], text: str) -> None:
+    def _add_anomaly(self, kind: Kind, transactions: Iterable[int], text: str) -> None:
         self.anomalies.append(Anomaly(kind, tuple(self.operations[number] for number in transactions), text))
 
     def _record(self, number: int, steps: list[Step]) -> None:
@@ -191,14 +191,14 @@ class _Check:
             mine = own[key]
             # A read must end with the transaction's own appends. The rest is the version that other transactions wrote.
             version = value[: len(value) - len(mine)]
-            if value[len(version) :] != mine or len(version) + len(mine) != len(value):
-                self._found(
+            if value[len(version) :] != mine:
+                self._add_anomaly(
                     Kind.INTERNAL,
                     [number],
                     f"T1 appended {shorten(mine)} to {key}, but its next read did not end with those elements",
                 )
             elif seen.setdefault(key, version) != version:
-                self._found(
+                self._add_anomaly(
                     Kind.INTERNAL,
                     [number],
                     f"T1 read {key} as {shorten(seen[key])}, then as {shorten(version)} (excluding its own appends)",
@@ -206,7 +206,7 @@ class _Check:
             else:
                 record.reads.append(_Read(number, version, value))
 
-    def _commit_seen(self, record: _KeyRecord) -> None:
+    def _infer_commits(self, record: _KeyRecord) -> None:
         """Mark each transaction with an unknown outcome as committed if another transaction read its writes."""
         pending = {e: n for e, n in record.writer.items() if self.operations[n].status == "unknown"}
         if pending:
@@ -217,7 +217,8 @@ class _Check:
     def _find_order(self, key: Key, record: _KeyRecord) -> bool:
         """Determine the order of a list's elements from the longest value that any transaction read.
 
-        Returns False if that value contains duplicate elements.
+        Reads that contradict this order or contain a failed append are reported, and removed from `record.reads`.
+        Returns False if the longest value contains an element twice, which makes the order ambiguous.
         """
         failed = {e for e, n in record.writer.items() if self.operations[n].status == "fail"}
         clean: list[_Read] = []
@@ -227,7 +228,7 @@ class _Check:
                 continue
             dirty = next(element for element in read.whole if element in failed)
             text = f"T2 read {dirty!r} from {key}, which was appended by the failed transaction T1"
-            self._found(Kind.G1A, [record.writer[dirty], read.reader], text)
+            self._add_anomaly(Kind.G1A, [record.writer[dirty], read.reader], text)
         if not clean:
             record.reads = []
             return True
@@ -235,41 +236,40 @@ class _Check:
         record.order = longest.whole
         if len(set(record.order)) < len(record.order):
             twice = next(e for at, e in enumerate(record.order) if e in record.order[:at])
-            self._found(Kind.DUPLICATE, [longest.reader], f"T1 read {twice!r} more than once in {key}")
+            self._add_anomaly(Kind.DUPLICATE, [longest.reader], f"T1 read {twice!r} more than once in {key}")
             return False
         unwritten = [element for element in record.order if element not in record.writer]
         if unwritten:
-            self._found(Kind.UNWRITTEN, [longest.reader], f"T1 read {shorten(unwritten)} from {key}")
+            self._add_anomaly(Kind.UNWRITTEN, [longest.reader], f"T1 read {shorten(unwritten)} from {key}")
         record.reads = []
         for read in clean:
             if record.order[: len(read.whole)] == read.whole:
                 record.reads.append(read)
                 continue
             at = next(i for i, e in enumerate(read.whole) if e != record.order[i])
-            self._found(
+            self._add_anomaly(
                 Kind.INCOMPATIBLE,
                 [longest.reader, read.reader],
                 f"at index {at} of {key}, T1 read {record.order[at]!r} but T2 read {read.whole[at]!r}",
             )
         return True
 
-    def _depend(self, key: Key, record: _KeyRecord) -> None:
+    def _add_key_dependencies(self, key: Key, record: _KeyRecord) -> None:
         """Add edges to the dependency graph between the transactions that read or appended to a key."""
-        place = {element: at for at, element in enumerate(record.order)}
-        # Report appends that were read out of order, or that their own transaction read in advance.
-        self._check_parts(key, record, place)
+        position = {element: at for at, element in enumerate(record.order)}
+        self._check_append_order(key, record, position)
         chain = [(e, record.writer[e]) for e in record.order if e in record.writer]
         for (one, first), (other, second) in itertools.pairwise(chain):
-            self._add(first, second, WW, (key, one, other))
+            self._add_edge(first, second, WW, (key, one, other))
         unread = [
             (element, number)
             for element, number in record.writer.items()
-            if element not in place and self.committed[number]
+            if element not in position and self.committed[number]
         ]
         if chain:  # committed appends that were never read must come after all that were
             last_element, last_writer = chain[-1]
             for element, number in unread:
-                self._add(last_writer, number, WW, (key, last_element, element))
+                self._add_edge(last_writer, number, WW, (key, last_element, element))
         following = _following(record)
         # For each version, identified by its length: an ordered set of the transactions that read it and also appended.
         updaters: dict[int, dict[int, None]] = defaultdict(dict)
@@ -277,35 +277,34 @@ class _Check:
             length = len(read.version)
             last = read.version[-1] if read.version else None
             if read.version and last in record.writer:
-                # Report a read that saw only some of a transaction's appends.
-                self._check_whole(key, record, read, place)
-                self._add(record.writer[last], read.reader, WR, (key, last, None))
+                self._check_intermediate_read(key, record, read, position)
+                self._add_edge(record.writer[last], read.reader, WR, (key, last, None))
             # The reader precedes the writer of the first element that it missed. `following[length]` is the index of
             # that element, skipping those without a known writer. If there is none, the reader precedes the appends
             # that were never read, of which at most `_UNREAD_LINKED` get an edge.
             if following[length] < len(record.order):
                 element = record.order[following[length]]
-                self._add(read.reader, record.writer[element], RW, (key, last, element))
+                self._add_edge(read.reader, record.writer[element], RW, (key, last, element))
             else:
                 for element, number in unread[:_UNREAD_LINKED]:
-                    self._add(read.reader, number, RW, (key, last, element))
+                    self._add_edge(read.reader, number, RW, (key, last, element))
             if read.reader in record.appends:
                 updaters[length][read.reader] = None
         for length, numbers in updaters.items():
             if len(numbers) > 1:
-                self._found(
+                self._add_anomaly(
                     Kind.LOST_UPDATE,
                     numbers,
                     f"all read {key} as {shorten(record.order[:length])} and appended to it",
                 )
 
-    def _check_parts(self, key: Key, record: _KeyRecord, place: dict[Hashable, int]) -> None:
+    def _check_append_order(self, key: Key, record: _KeyRecord, position: dict[Hashable, int]) -> None:
         """Check that each transaction's appends are read in order, and that it does not read them in advance."""
         for number, elements in record.appends.items():
-            # The position `len(place)` puts an element that was never read after all the others.
-            places = [place.get(element, len(place)) for element in elements]
+            # The default puts an element that was never read after all the others.
+            places = [position.get(element, len(position)) for element in elements]
             if places != sorted(places):
-                self._found(
+                self._add_anomaly(
                     Kind.INTERNAL,
                     [number],
                     f"T1 appended {shorten(elements)} to {key}, which were read in another order: "
@@ -313,32 +312,34 @@ class _Check:
                 )
         for read in record.reads:
             for element in record.appends.get(read.reader, ()):
-                if place.get(element, len(place)) < len(read.version):
+                if position.get(element, len(position)) < len(read.version):
                     text = f"T1 read {element!r} from {key} before appending it"
-                    self._found(Kind.INTERNAL, [read.reader], text)
+                    self._add_anomaly(Kind.INTERNAL, [read.reader], text)
 
-    def _check_whole(self, key: Key, record: _KeyRecord, read: _Read, place: dict[Hashable, int]) -> None:
+    def _check_intermediate_read(
+        self, key: Key, record: _KeyRecord, read: _Read, position: dict[Hashable, int]
+    ) -> None:
         """Report an intermediate read if `read` has some of its last writer's appends, but not the final one."""
         last = read.version[-1]
         writer = record.writer[last]
         elements = record.appends[writer]
-        if writer != read.reader and place.get(elements[-1], len(place)) >= len(read.version):
+        if writer != read.reader and position.get(elements[-1], len(position)) >= len(read.version):
             text = f"T1 appended {shorten(elements)} to {key}, but the list that T2 read ends with {last!r}"
-            self._found(Kind.G1B, [writer, read.reader], text)
+            self._add_anomaly(Kind.G1B, [writer, read.reader], text)
 
-    def _depend_on_time(self) -> None:
+    def _add_real_time_dependencies(self) -> None:
         """Add real-time dependencies, which order each transaction after those that returned before it started.
 
         Transitive edges are omitted.
         """
         # Each event is `(time, is_return, transaction)`. On a tie, calls sort first, so the transactions are
         # concurrent.
-        events: list[tuple[float, int, int]] = []
+        events: list[tuple[float, bool, int]] = []
         for number, operation in enumerate(self.operations):
             if self.committed[number]:
-                events.append((operation.called, 0, number))
+                events.append((operation.called, False, number))
                 if operation.status == "ok" and operation.returned is not None:
-                    events.append((operation.returned, 1, number))
+                    events.append((operation.returned, True, number))
         latest: list[int] = []
         for _, is_return, number in sorted(events):
             if not is_return:
@@ -350,7 +351,7 @@ class _Check:
                 latest = [earlier for earlier in latest if _returned_after(self.operations[earlier], called)]
                 latest.append(number)
 
-    def _add(self, first: int, second: int, kind: int, reason: tuple[Key, Hashable, Hashable]) -> None:
+    def _add_edge(self, first: int, second: int, kind: int, reason: tuple[Key, Hashable, Hashable]) -> None:
         if first != second:
             self.graph.add(first, second, kind)
             self.reasons.setdefault((first, second, kind), reason)

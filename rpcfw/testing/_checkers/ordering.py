@@ -45,17 +45,17 @@ class _Configuration(NamedTuple):
 
     # base: the number of leading successful operations that have all been ordered.
     # window: a bit mask of the later successful operations that have been ordered.
-    # taken: a bit mask of the operations with an unknown outcome that have been ordered.
+    # unknown_mask: a bit mask of the operations with an unknown outcome that have been ordered.
     # state: the model's state after the ordered operations.
-    # last: whether the most recently ordered operation has an unknown outcome.
-    # before: the model's state before that operation, if `last` is true.
+    # last_is_unknown: whether the most recently ordered operation has an unknown outcome.
+    # state_before_last: the model's state before that operation, if `last_is_unknown` is true.
 
     base: int
     window: int
-    taken: int
+    unknown_mask: int
     state: Hashable
-    last: bool
-    before: Hashable
+    last_is_unknown: bool = False
+    state_before_last: Hashable = None
 
 
 class Search:
@@ -89,12 +89,13 @@ class Search:
         self.longest_state = model.initial()
         self._called = [operation.called for operation in self.known]
         self._returned = [return_time(operation) for operation in self.known]
-        self._reads = [model.only_reads(operation) for operation in self.known]
+        self._is_read_only = [model.only_reads(operation) for operation in self.known]
         self._twin = _twins(self.unknown)
 
     def run(self, keep_longest: bool = False) -> bool | None:
         """Return whether a valid order exists, or None if the search exceeded its limits."""
-        start = _Configuration(base=0, window=0, taken=0, state=self.model.initial(), last=False, before=None)
+        start = _Configuration(base=0, window=0, unknown_mask=0, state=self.model.initial())
+        # Maps a configuration, ignoring its `unknown_mask`, to the masks with which it was reached.
         seen: dict[_Configuration, list[int]] = {}
         remembered = 0
         stack = [self._moves(start)]
@@ -110,23 +111,22 @@ class Search:
             operation, configuration = move
             if configuration.base == len(self.known):
                 return True
-            taken = configuration.taken
-            # `seen` maps a configuration, ignoring `taken`, to the values of `taken` with which it was reached.
-            tried = seen.setdefault(configuration._replace(taken=0), [])
-            # Skip this state if an earlier visit used a subset of `taken`, and so had at least the same choices left.
-            # `fewer & ~taken` is 0 if every bit of `fewer` is also set in `taken`.
-            if any(not fewer & ~taken for fewer in tried):
+            unknown_mask = configuration.unknown_mask
+            earlier_masks = seen.setdefault(configuration._replace(unknown_mask=0), [])
+            # Skip this state if an earlier visit used a subset of these operations with unknown outcomes, and so had
+            # at least the same choices left.
+            if any((earlier & unknown_mask) == earlier for earlier in earlier_masks):
                 continue
             if remembered >= self.max_configurations or self.steps_left <= 0:
                 return None
             remembered += 1
-            tried.append(taken)
+            earlier_masks.append(unknown_mask)
             stack.append(self._moves(configuration))
             path.append(operation)
             if keep_longest and configuration.base + configuration.window.bit_count() > most:
                 most = configuration.base + configuration.window.bit_count()
                 self.longest, self.longest_state = path.copy(), configuration.state
-        # No order was found. That only counts as success if there were no successful operations to order.
+        # The loop only detects success after a move. Without successful operations, the empty order is already valid.
         return not self.known
 
     def _candidates(self, base: int, window: int) -> tuple[list[int], float]:
@@ -147,46 +147,51 @@ class Search:
     def _moves(self, at: _Configuration) -> Iterator[tuple[Operation, _Configuration]]:
         found, first_return = self._candidates(at.base, at.window)
         legal: list[tuple[int, Hashable]] = []
+        has_valid_read = False
         for index in found:
             operation = self.known[index]
             after = self._step(at.state, operation)
-            if after is None or self._needless(at, operation, after):
+            if after is None or self._overwrites_last_unknown(at, operation, after):
                 continue
             # A valid read changes nothing, so it can always come next, and no alternative needs to be tried.
-            if self._reads[index]:
+            if self._is_read_only[index]:
                 legal = [(index, after)]
+                has_valid_read = True
                 break
             legal.append((index, after))
         legal.sort(key=lambda move: self._returned[move[0]])  # operations usually take effect in return order
         for index, after in legal:
             base, window = _take(at.base, at.window, index)
-            yield self.known[index], _Configuration(base, window, at.taken, after, False, None)
-        # If a read was chosen above, the operations with unknown outcomes need not be tried here either.
-        if legal and self._reads[legal[0][0]]:
+            yield self.known[index], _Configuration(base, window, at.unknown_mask, after)
+        if has_valid_read:
             return
         for index, operation in enumerate(self.unknown):
             if operation.called > first_return:
                 break
             twin = self._twin[index]
             # Skip an operation that is already ordered, or whose identical predecessor is not.
-            if at.taken >> index & 1 or (twin >= 0 and not at.taken >> twin & 1):
+            if at.unknown_mask >> index & 1 or (twin is not None and not at.unknown_mask >> twin & 1):
                 continue
             after = self._step(at.state, operation)
             # An operation with an unknown outcome need not have happened, so it only helps if it changes the state.
-            if after is None or after == at.state or self._needless(at, operation, after):
+            if after is None or after == at.state or self._overwrites_last_unknown(at, operation, after):
                 continue
-            yield operation, _Configuration(at.base, at.window, at.taken | 1 << index, after, True, at.state)
+            mask = at.unknown_mask | 1 << index
+            successor = _Configuration(
+                at.base, at.window, mask, after, last_is_unknown=True, state_before_last=at.state
+            )
+            yield operation, successor
 
     def _step(self, state: Hashable, operation: Operation) -> Hashable | None:
         self.steps_left -= 1
         return self.model.step(state, operation)
 
-    def _needless(self, at: _Configuration, operation: Operation, after: Hashable) -> bool:
+    def _overwrites_last_unknown(self, at: _Configuration, operation: Operation, after: Hashable) -> bool:
         """Return whether the previous operation can be left out of the search.
 
         This is the case if its outcome is unknown and the given operation overwrites its effect.
         """
-        return at.last and self._step(at.before, operation) == after
+        return at.last_is_unknown and self._step(at.state_before_last, operation) == after
 
 
 def _take(base: int, window: int, index: int) -> tuple[int, int]:
@@ -203,13 +208,13 @@ def return_time(operation: Operation) -> float:
     return operation.returned
 
 
-def _twins(operations: list[Operation]) -> list[int]:
-    """For each operation, return the index of the previous identical operation, or -1 if there is none."""
+def _twins(operations: list[Operation]) -> list[int | None]:
+    """For each operation, return the index of the previous identical operation, or None if there is none."""
     # This lets the search avoid trying identical operations in different orders.
     last: dict[Hashable, int] = {}
-    twins: list[int] = []
+    twins: list[int | None] = []
     for index, operation in enumerate(operations):
         same = (operation.op, freeze(operation.args))
-        twins.append(last.get(same, -1))
+        twins.append(last.get(same))
         last[same] = index
     return twins

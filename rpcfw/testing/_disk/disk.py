@@ -83,7 +83,7 @@ class Disk:
         """The number of times the disk has crashed. Files opened before the last crash can no longer be used."""
         self.shared: dict[str, SharedFile] = {}
         """Per-file state shared by database connections, such as locks. Cleared on a crash."""
-        self._past: list[weakref.ref[SharedFile]] = []  # shared state from before earlier crashes
+        self._shared_before_crashes: list[weakref.ref[SharedFile]] = []  # kept for `close`
         self._rng = rng
         self._names: dict[str, Inode] = {}
         self._durable_names: dict[str, Inode] = {}
@@ -175,10 +175,8 @@ class Disk:
         self.life += 1
         for shared in self.shared.values():
             shared.power_lost()
-        self._past = [
-            *filter(lambda past: past() is not None, self._past),
-            *map(weakref.ref, self.shared.values()),
-        ]
+        self._shared_before_crashes = [ref for ref in self._shared_before_crashes if ref() is not None]
+        self._shared_before_crashes.extend(map(weakref.ref, self.shared.values()))
         self.shared.clear()
         return lost
 
@@ -187,11 +185,11 @@ class Disk:
 
         C extensions may hold references to these files that the garbage collector cannot see.
         """
-        for shared in [*self.shared.values(), *(past() for past in self._past)]:
+        for shared in [*self.shared.values(), *(ref() for ref in self._shared_before_crashes)]:
             if shared is not None:
                 shared.close()
         self.shared.clear()
-        self._past.clear()
+        self._shared_before_crashes.clear()
 
     def has_power(self) -> bool:
         """Return whether the disk can be used."""
@@ -301,56 +299,56 @@ class SimFile:
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> int:
         """Write at `offset`, without changing the position. A gap after the end of the file reads as zeros."""
-        inode = self._usable()
+        inode = self._checked_inode()
         copy = bytes(data)
         if copy:
             self._disk.begin("write", self.name, len(copy))
-            growth = _checked(offset, "offset") + len(copy) - len(inode.cached)
-            # `missing` is the number of bytes that do not fit. The part that fits is written before ENOSPC is raised.
-            missing = growth - self._disk.room(growth)
-            if missing < len(copy):
-                inode.change(Write(offset, copy[: len(copy) - missing]))
-            if missing:
+            growth = _non_negative(offset, "offset") + len(copy) - len(inode.cached)
+            # The part that fits is written before ENOSPC is raised.
+            excess_bytes = growth - self._disk.room(growth)
+            if excess_bytes < len(copy):
+                inode.change(Write(offset, copy[: len(copy) - excess_bytes]))
+            if excess_bytes:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.name)
         return len(copy)
 
     def read(self, size: int = -1) -> bytes:
         """Read up to `size` bytes and advance the position. A negative size reads to the end of the file."""
-        length = len(self._usable().cached)
+        length = len(self._checked_inode().cached)
         data = self.pread(max(0, length - self._position) if size < 0 else size, self._position)
         self._position += len(data)
         return data
 
     def pread(self, size: int, offset: int) -> bytes:
         """Read up to `size` bytes at `offset`, without changing the position."""
-        cached = self._usable().cached
+        cached = self._checked_inode().cached
         self._disk.begin("read", self.name)
-        return bytes(cached[_checked(offset, "offset") : offset + _checked(size, "size")])
+        return bytes(cached[_non_negative(offset, "offset") : offset + _non_negative(size, "size")])
 
     def seek(self, offset: int) -> None:
         """Set the position, relative to the start of the file."""
-        self._usable()
-        self._position = _checked(offset, "offset")
+        self._checked_inode()
+        self._position = _non_negative(offset, "offset")
 
     def tell(self) -> int:
         """Return the current position."""
-        self._usable()
+        self._checked_inode()
         return self._position
 
     @property
     def size(self) -> int:
         """The size of the file in bytes."""
-        return len(self._usable().cached)
+        return len(self._checked_inode().cached)
 
     def truncate(self, size: int | None = None) -> None:
         """Resize the file to `size` bytes, or to the current position by default. The position does not change."""
-        inode = self._usable()
+        inode = self._checked_inode()
         self._disk.begin("truncate", self.name)
-        inode.change(Truncate(self._position if size is None else _checked(size, "size")))
+        inode.change(Truncate(self._position if size is None else _non_negative(size, "size")))
 
     def fsync(self) -> None:
         """Flush the file's contents to the disk. Call `Disk.fsync_dir` to also flush its directory entry."""
-        inode = self._usable()
+        inode = self._checked_inode()
         try:
             self._disk.begin("fsync", self.name)
         except OSError:
@@ -371,7 +369,7 @@ class SimFile:
     ) -> None:
         self.close()
 
-    def _usable(self) -> Inode:
+    def _checked_inode(self) -> Inode:
         if self.closed:
             raise ValueError(f"the file {self.name!r} is closed; open it again")
         self._disk.check_power(self.name)
@@ -388,7 +386,7 @@ def _missing(name: str) -> FileNotFoundError:
     return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
 
 
-def _checked(number: int, what: str) -> int:
+def _non_negative(number: int, what: str) -> int:
     if number < 0:
         raise ValueError(f"{what} must not be negative, got {number}")
     return number

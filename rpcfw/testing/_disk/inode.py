@@ -96,8 +96,8 @@ class Inode:
                 losses.append(f"lost {len(change.data)} bytes at {change.offset}")
             else:
                 change.apply(content)
-        # Only the last surviving change, if there is one, can be torn.
-        for change in kept[-1:]:
+        if kept:
+            change = kept[-1]  # only the last surviving change can be torn
             if torn and isinstance(change, Write) and len(change.data) > 1 and rng.random() < 0.5:
                 cut = _cut(change, rng)
                 losses.append(f"tore {len(change.data)} bytes at {change.offset}, {cut} are left")

@@ -27,10 +27,10 @@ from rpcfw.testing._disk.disk import Disk
 
 __all__ = ["DiskVFS", "apsw"]
 
-_NEW_NAMES = apsw.SQLITE_OPEN_MAIN_JOURNAL | apsw.SQLITE_OPEN_SUPER_JOURNAL | apsw.SQLITE_OPEN_WAL
+_JOURNAL_FLAGS = apsw.SQLITE_OPEN_MAIN_JOURNAL | apsw.SQLITE_OPEN_SUPER_JOURNAL | apsw.SQLITE_OPEN_WAL
 """The open flags of the files whose first sync must also sync the directory."""
 # The empty name selects the default VFS, on platforms such as Windows that have no "unix-excl".
-_LOCKS_OF = "unix-excl" if "unix-excl" in apsw.vfs_names() else ""
+_LOCKING_VFS = "unix-excl" if "unix-excl" in apsw.vfs_names() else ""
 """The real VFS that provides file locks. "unix-excl" keeps the write-ahead log's index in memory."""
 _UNIX_EPOCH_MS = 210_866_760_000_000
 """The Unix epoch in milliseconds since the start of the Julian period, as SQLite expects."""
@@ -130,9 +130,9 @@ class _File:
         self._vfs = vfs
         self._disk = disk
         self._name = name
-        self._before_write = f"sqlite write {name}"
-        self._is_log = bool(flags & apsw.SQLITE_OPEN_WAL)
-        self._sync_name = create and bool(flags & _NEW_NAMES)
+        self._write_crash_point = f"sqlite write {name}"
+        self._is_wal = bool(flags & apsw.SQLITE_OPEN_WAL)
+        self._needs_directory_sync = create and bool(flags & _JOURNAL_FLAGS)
         self._file = disk.open(name, create=create)
 
     def xClose(self) -> None:
@@ -148,13 +148,13 @@ class _File:
             raise _sqlite_error(apsw.SQLITE_IOERR_READ, error) from error
 
     def xWrite(self, data: bytes, offset: int) -> None:
-        crash_point(self._before_write)
+        crash_point(self._write_crash_point)
         try:
             self._file.pwrite(data, offset)
         except OSError as error:
             # After a crash, ignore the writes of a closing connection. A write to the WAL is a transaction, and must
             # fail.
-            if not self._is_log and not self._vfs.has_power():
+            if not self._is_wal and not self._vfs.has_power():
                 return
             raise _sqlite_error(apsw.SQLITE_IOERR_WRITE, error) from error
 
@@ -171,9 +171,9 @@ class _File:
         if self._vfs.has_power():
             try:
                 self._file.fsync()
-                if self._sync_name:
+                if self._needs_directory_sync:
                     self._disk.fsync_dir()
-                    self._sync_name = False
+                    self._needs_directory_sync = False
             except OSError as error:
                 raise _sqlite_error(apsw.SQLITE_IOERR_FSYNC, error) from error
 
@@ -208,14 +208,14 @@ class _Database(_File, apsw.VFSFile):
 
     def __init__(self, vfs: DiskVFS, disk: Disk, name: str, flags: int) -> None:
         _File.__init__(self, vfs, disk, name, flags)
-        sharing = disk.shared.get(name)
+        lock_file = disk.shared.get(name)
         # Use a new lock file unless a usable connection has the old one. `Host.stop` does not clear `disk.shared`, so
         # connections from before a stop may still hold locks on it.
-        if not isinstance(sharing, _Sharing) or not any(file._vfs.has_power() for file in sharing.files):
-            disk.shared[name] = sharing = _Sharing()
-        sharing.files.add(self)
-        self._sharing = sharing
-        apsw.VFSFile.__init__(self, _LOCKS_OF, sharing.path, [flags, 0])
+        if not isinstance(lock_file, _LockFile) or not any(file._vfs.has_power() for file in lock_file.files):
+            disk.shared[name] = lock_file = _LockFile()
+        lock_file.files.add(self)
+        self._lock_file = lock_file
+        apsw.VFSFile.__init__(self, _LOCKING_VFS, lock_file.path, [flags, 0])
         # On the first `xLock`, "unix-excl" locks the real file against other processes, and `xUnlock` keeps that lock.
         # After these two calls, the connection holds no SQLite lock, and later locks (as for BEGIN IMMEDIATE) are only
         # tracked in this process's memory.
@@ -230,7 +230,7 @@ class _Database(_File, apsw.VFSFile):
         if level == apsw.SQLITE_LOCK_SHARED and not self._vfs.has_power():  # this begins a transaction
             error = _no_power(self._name)
             raise _sqlite_error(apsw.SQLITE_IOERR_LOCK, error) from error
-        for file in self._sharing.files:
+        for file in self._lock_file.files:
             if not file._vfs.has_power():
                 apsw.VFSFile.xUnlock(file, apsw.SQLITE_LOCK_NONE)  # release the locks of a crashed host
         apsw.VFSFile.xLock(self, level)
@@ -242,7 +242,7 @@ class _Database(_File, apsw.VFSFile):
         return apsw.VFSFile.xCheckReservedLock(self)
 
 
-class _Sharing:
+class _LockFile:
     """Provides file locking for a simulated SQLite database, using an empty file on the real disk."""
 
     # This object also tracks the connections to the database.
@@ -255,8 +255,8 @@ class _Sharing:
 
     def power_lost(self) -> None:
         """Handle a simulated host crash by setting the database's connections aside, to be closed later."""
-        # A connection closes when its last reference is dropped, which must not happen while the host's objects are
-        # being destroyed. `_crashed_connections` keeps the connections alive until the next `DiskVFS` clears the list.
+        # `Host.crash` releases the host's objects at the recursion limit (see `discarding`). A connection that closed
+        # there would call this Python VFS and print a RecursionError, so keep it until the next `DiskVFS` is created.
         _crashed_connections.extend(self._connections())
 
     def close(self) -> None:

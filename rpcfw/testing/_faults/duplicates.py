@@ -27,9 +27,9 @@ from rpcfw.testing._network.conditions import Delay, Latency, draw
 
 LATER_S = Latency(1.0, sigma=2.0)
 """The default delay before a duplicate call is sent. The median is 1 second, and 2% of delays exceed a minute."""
-_PATIENCE_S = 60.0
+_RETRY_TIMEOUT_S = 60.0
 """The time in seconds for which a duplicate call is retried if the server is down."""
-_PAUSE_S = 0.5
+_RETRY_DELAY_S = 0.5
 
 
 class Duplicates:
@@ -46,14 +46,14 @@ class Duplicates:
         self._rng = rng
         self._trace = trace
         self._pending: set[asyncio.Task[None]] = set()
-        self._is_sender = False
+        self._is_creating_own_client = False
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
         """Wrap the function that sends a client's requests, so that some requests are sent twice."""
         # Only the calls of a `RetryableHandler` are duplicated. This excludes UDP calls, for which you can use
         # `Conditions.duplicate`. It also excludes a transaction's calls through a client with a single server, because
         # `Client._with_node_hook` returns an ordinary callable in that case.
-        if self._is_sender or not isinstance(handler, RetryableHandler):
+        if self._is_creating_own_client or not isinstance(handler, RetryableHandler):
             return handler
         return _DuplicatingHandler(handler, client, self)
 
@@ -72,14 +72,14 @@ class Duplicates:
 
     async def _send(self, call: Call, peer: str, after_s: float) -> None:
         await asyncio.sleep(after_s)
-        ends_at = asyncio.get_running_loop().time() + _PATIENCE_S
+        ends_at = asyncio.get_running_loop().time() + _RETRY_TIMEOUT_S
         call = msgspec.structs.replace(call, deadline=ends_at)
         # A new client calls `around_attempts`. The flag keeps this one from duplicating the duplicate.
-        self._is_sender = True
+        self._is_creating_own_client = True
         try:
             client = Client([peer], retry=None)
         finally:
-            self._is_sender = False
+            self._is_creating_own_client = False
         async with client:
             while True:
                 self._trace.record("duplicate", "", f"{call.method.path} comes to {peer} again")
@@ -88,7 +88,7 @@ class Duplicates:
                 except RpcError as error:
                     # Retry while the server is unreachable. After `ends_at`, the deadline error ends the loop.
                     if error.code is Code.UNAVAILABLE and error.executed is False:
-                        await asyncio.sleep(_PAUSE_S)
+                        await asyncio.sleep(_RETRY_DELAY_S)
                         continue
                 except Exception:  # the outcome is ignored
                     pass
@@ -104,16 +104,17 @@ class _DuplicatingHandler(RetryableHandler):
         self._duplicates = duplicates
 
     def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
+        # While duplication is disabled, no random number is drawn.
         if not self._duplicates.probability or not self._duplicates.draws(call):
             return self._attempt(call, recover)
         traffic = call.traffic
         sent = msgspec.structs.replace(
-            call, traffic=_SentCall(traffic, lambda peer: self._duplicate(call, peer))
+            call, traffic=_DuplicateOnSend(traffic, lambda peer: self._duplicate(call, peer))
         )
         if recover is None:
             return self._attempt(sent)
 
-        # Remove `_SentCall` before a retry, which comes through `attempt` again and gets its own random decision.
+        # Restore `traffic` before a retry, which comes through `attempt` again and gets its own random decision.
         def recover_first(failed: Call, began: float, error: RpcError) -> Awaitable[Any]:
             return recover(msgspec.structs.replace(failed, traffic=traffic), began, error)
 
@@ -125,7 +126,7 @@ class _DuplicatingHandler(RetryableHandler):
         # Like `Retry`, include the ID of the server's reply cache, so that a restarted server rejects the call.
         if KEY in metadata and MEMORY not in metadata:
             left_s = call.remaining_s(asyncio.get_running_loop())
-            if memory := self._memory_of(peer):
+            if memory := self._reply_cache_id(peer):
                 span = {SPAN: f"{left_s:.3f}"} if left_s != math.inf else {}
                 call = call.with_metadata({MEMORY: memory, **span})
         self._duplicates.send(
@@ -134,7 +135,7 @@ class _DuplicatingHandler(RetryableHandler):
             peer,
         )
 
-    def _memory_of(self, peer: str) -> str:
+    def _reply_cache_id(self, peer: str) -> str:
         """Return the ID of the server's reply cache from its handshake, or an empty string if it is unknown."""
         for channel in self._client.channels:
             if isinstance(channel, Channel) and channel.endpoint.address == peer:
@@ -144,7 +145,7 @@ class _DuplicatingHandler(RetryableHandler):
         return ""
 
 
-class _SentCall:
+class _DuplicateOnSend:
     """Sends a duplicate of an outgoing call to the same server.
 
     It takes the place of `Call.traffic`, because the chosen server is only known once the request is sent.

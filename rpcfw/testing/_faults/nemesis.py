@@ -132,9 +132,9 @@ class Nemesis:
                 wait_s = start_s + when_s - loop.time()
                 if wait_s > 0.0:
                     await asyncio.sleep(wait_s)
-                await _finish(injection.begin(fault) if begins else injection.end(fault))
+                await _run_shielded(injection.begin(fault) if begins else injection.end(fault))
         finally:
-            await _finish(injection.end_all())
+            await _run_shielded(injection.end_all())
 
 
 def _edges(schedule: Schedule) -> list[tuple[float, bool, Fault]]:
@@ -158,7 +158,7 @@ class _Injection:
         self._cluster = cluster
         self._active: list[Fault] = []
         self._down: set[str] = set()
-        self._waiting: set[str] = set()  # hosts with an armed crash point, which they may have reached
+        self._armed: set[str] = set()  # hosts with an armed crash point, which they may have reached
         self._paused: set[str] = set()
 
     async def begin(self, fault: Fault) -> None:
@@ -171,7 +171,7 @@ class _Injection:
         if fault.point:
             for host in fault.hosts:
                 if host not in self._down:
-                    self._waiting.add(host)
+                    self._armed.add(host)
                     cast("FaultTargetWithPoints", self._cluster).crash_at(host, fault.point)
         await self._update(fault)
 
@@ -192,7 +192,7 @@ class _Injection:
         for fault in reversed(self._active.copy()):
             await self.end(fault)
         # Hosts only remain here if an earlier `end` raised an error after it had removed its fault from `_active`.
-        for host in sorted(self._down | self._waiting):
+        for host in sorted(self._down | self._armed):
             await self._update_power(host)
 
     def _partition(self, fault: Fault) -> None:
@@ -201,16 +201,16 @@ class _Injection:
     async def _update(self, fault: Fault) -> None:
         """Update the hosts or network affected by this fault to reflect all currently active faults."""
         if fault.kind == "lossy":
-            self._cluster.lossy(self._value(fault.kind, None, usual=0.0))
+            self._cluster.lossy(self._latest_value(fault.kind, None, usual=0.0))
         elif fault.kind == "duplicate":
             cast("FaultTargetWithDuplicates", self._cluster).duplicate_calls(
-                self._value(fault.kind, None, usual=0.0)
+                self._latest_value(fault.kind, None, usual=0.0)
             )
         for host in fault.hosts:
             if fault.kind == "slow":
-                self._cluster.slow(host, self._value(fault.kind, host, usual=1.0))
+                self._cluster.slow(host, self._latest_value(fault.kind, host, usual=1.0))
             elif fault.kind == "drift":
-                self._cluster.drift(host, self._value(fault.kind, host, usual=1.0))
+                self._cluster.drift(host, self._latest_value(fault.kind, host, usual=1.0))
             elif fault.kind == "crash":
                 await self._update_power(host)
             # This also applies to crash faults: a host that restarts during a pause fault must be paused again.
@@ -220,37 +220,39 @@ class _Injection:
         """Crash or restart a host to match its active crash faults.
 
         A fault without a crash point crashes the host at once, and adds it to `_down`. A host with a crash point is in
-        `_waiting`, and only the cluster knows whether it has crashed. After the last fault, `pass_points` therefore
-        restarts a host in `_waiting` if necessary, and `restart` handles a host that is still in `_down`.
+        `_armed`, and only the cluster knows whether it has crashed. After the last fault, `pass_points` therefore
+        restarts a host in `_armed` if necessary, and `restart` handles a host that is still in `_down`.
         """
         crashes = [fault for fault in self._active if fault.kind == "crash" and host in fault.hosts]
-        if host not in self._down and any(not fault.point for fault in crashes):
-            self._down.add(host)
-            self._paused.discard(host)
-            await self._cluster.crash(host)
-        elif not crashes and host in self._waiting:
-            # The last crash fault has ended. Disarm the crash points, which also restarts the host if it is down.
-            self._waiting.remove(host)
-            if await cast("FaultTargetWithPoints", self._cluster).pass_points(host):
+        if crashes:
+            if host not in self._down and any(not fault.point for fault in crashes):
+                self._down.add(host)
+                self._paused.discard(host)
+                await self._cluster.crash(host)
+            return
+        if host in self._armed:
+            self._armed.remove(host)
+            was_restarted = await cast("FaultTargetWithPoints", self._cluster).pass_points(host)
+            if was_restarted:
                 self._down.discard(host)
                 self._paused.discard(host)
-        if not crashes and host in self._down:
+        if host in self._down:
             self._down.remove(host)
             await self._cluster.restart(host)
 
     def _update_pause(self, host: str) -> None:
-        wanted = self._holds("pause", host) and host not in self._down
-        if wanted and host not in self._paused:
+        must_pause = self._has_active_fault("pause", host) and host not in self._down
+        if must_pause and host not in self._paused:
             self._paused.add(host)
             self._cluster.pause(host)
-        elif not wanted and host in self._paused:
+        elif not must_pause and host in self._paused:
             self._paused.remove(host)
             self._cluster.resume(host)
 
-    def _holds(self, kind: Kind, host: str) -> bool:
+    def _has_active_fault(self, kind: Kind, host: str) -> bool:
         return any(fault.kind == kind and host in fault.hosts for fault in self._active)
 
-    def _value(self, kind: Kind, host: str | None, *, usual: float) -> float:
+    def _latest_value(self, kind: Kind, host: str | None, *, usual: float) -> float:
         values = [f.value for f in self._active if f.kind == kind and (host is None or host in f.hosts)]
         return values[-1] if values else usual
 
@@ -263,7 +265,7 @@ class _Injection:
                 self._cluster.record(kind, host, text)
 
 
-async def _finish(act: Coroutine[Any, Any, None]) -> None:
+async def _run_shielded(act: Coroutine[Any, Any, None]) -> None:
     """Await an action, shielding it from cancellation. A cancellation is re-raised after the action completes."""
     task = asyncio.ensure_future(act)
     cancelled: asyncio.CancelledError | None = None

@@ -20,10 +20,10 @@ Targets: TypeAlias = Group | tuple[Group, Group]
 KINDS: tuple[Kind, ...] = ("crash", "partition", "one_way", "pause", "slow", "drift", "lossy")
 """The fault kinds that `random_schedule` uses by default."""
 _ALL_KINDS: tuple[Kind, ...] = (*KINDS, "duplicate")
-_EVERYWHERE = ("lossy", "duplicate")
+_NETWORK_WIDE = ("lossy", "duplicate")
 """The fault kinds that affect the whole network instead of specific hosts."""
 
-_BETWEEN: dict[str, str] = {"partition": " | ", "one_way": " -> "}
+_GROUP_SEPARATORS: dict[str, str] = {"partition": " | ", "one_way": " -> "}
 """The fault kinds that take two groups of hosts, mapped to the separator between the groups in a schedule line."""
 _VALUES: dict[str, tuple[str, float, float]] = {
     "slow": ("factor", 1.0, math.inf),
@@ -32,7 +32,7 @@ _VALUES: dict[str, tuple[str, float, float]] = {
     "duplicate": ("probability", 0.0, 1.0),
 }
 """The fault kinds that take a value, mapped to the value's name and allowed range."""
-_DRAWN: dict[str, tuple[float, ...]] = {
+_RANDOM_VALUES: dict[str, tuple[float, ...]] = {
     "slow": (2.0, 5.0, 10.0, 50.0),
     "drift": (0.5, 0.9, 0.99, 1.01, 1.1, 2.0),
     "lossy": (0.01, 0.05, 0.2, 0.5),
@@ -44,7 +44,7 @@ _LINE = re.compile(
     r"(?P<at>\S+) s\s+(?P<kind>\w+)\s+(?P<targets>.+?)\s+for (?P<lasts>\S+) s"
     r"(?:\s+at (?P<point>\S.*)|\s+(?P<word>\w+) (?P<value>\S+))?"
 )
-_STEP_S = 0.001
+_MIN_DURATION_S = 0.001
 """The minimum duration of a random fault. Random times are rounded to milliseconds for readability."""
 
 
@@ -94,16 +94,7 @@ class Fault:
             raise ValueError(
                 f"invalid {self.kind} fault: lasts_s must be a finite, positive number, got {self.lasts_s!r}"
             )
-        # A kind that takes no value, such as "crash", is not in `_VALUES`. It gets the placeholder name "value" and a
-        # range that only allows 0.
-        word, low, high = _VALUES.get(self.kind, ("value", 0.0, 0.0))
-        if not low <= self.value <= high or (word != "value" and not 0.0 < self.value < math.inf):
-            allowed = (
-                f"the {word} must be a finite, positive number between {low:g} and {high:g}"
-                if word != "value"
-                else "this kind of fault takes no value"
-            )
-            raise ValueError(f"value={self.value!r} is invalid for a {self.kind} fault: {allowed}")
+        _check_value(self.kind, self.value)
         if self.point and (self.kind != "crash" or self.point != " ".join(self.point.split())):
             raise ValueError(
                 f"point={self.point!r} is invalid for a {self.kind} fault: point can only be set for crash faults, "
@@ -119,7 +110,7 @@ class Fault:
     @property
     def hosts(self) -> Group:
         """All hosts that the fault targets, including both groups of a partition."""
-        if self.kind in _BETWEEN:
+        if self.kind in _GROUP_SEPARATORS:
             one, other = self.groups
             return one + other
         return cast("Group", self.targets)
@@ -127,14 +118,14 @@ class Fault:
     @property
     def groups(self) -> tuple[Group, Group]:
         """The two sides of a "partition", or the senders and receivers of a "one_way" fault."""
-        if self.kind not in _BETWEEN:
+        if self.kind not in _GROUP_SEPARATORS:
             raise ValueError(f"a {self.kind} fault has no groups; use the `hosts` attribute instead")
         return cast("tuple[Group, Group]", self.targets)
 
     @property
     def victims(self) -> frozenset[str]:
         """The hosts that this fault makes unavailable or degrades. For a partition, this is the smaller group."""
-        if self.kind in _BETWEEN:
+        if self.kind in _GROUP_SEPARATORS:
             one, other = self.groups
             return frozenset(one if len(one) <= len(other) else other)
         return frozenset(self.hosts)
@@ -144,8 +135,8 @@ class Fault:
 
         The last column also includes the fault's value or crash point, if it has one.
         """
-        if self.kind in _BETWEEN:
-            whom = _BETWEEN[self.kind].join(",".join(group) for group in self.groups)
+        if self.kind in _GROUP_SEPARATORS:
+            whom = _GROUP_SEPARATORS[self.kind].join(",".join(group) for group in self.groups)
         else:
             whom = ",".join(self.hosts) or "*"
         how = f"for {_number(self.lasts_s)} s"
@@ -247,10 +238,10 @@ def random_schedule(
     if unknown:
         raise ValueError(f"unknown fault kinds {unknown}; valid kinds: {', '.join(_ALL_KINDS)}")
     # Iterate over `_ALL_KINDS`, because `kinds` may be a set, whose order differs between processes.
-    drawn: list[Kind] = [
-        kind for kind in _ALL_KINDS if kind in kinds and (len(hosts) > 1 or kind not in _BETWEEN)
+    possible_kinds: list[Kind] = [
+        kind for kind in _ALL_KINDS if kind in kinds and (len(hosts) > 1 or kind not in _GROUP_SEPARATORS)
     ]
-    if not hosts or not drawn:
+    if not hosts or not possible_kinds:
         raise ValueError(
             f"cannot generate faults of kinds {sorted(kinds)} for hosts={list(hosts)}; add more kinds or hosts"
         )
@@ -265,7 +256,7 @@ def random_schedule(
     faults: list[Fault] = []
     at_s = rng.expovariate(1.0 / mean_gap_s)
     while at_s < span_s:
-        kind = rng.choice(drawn)
+        kind = rng.choice(possible_kinds)
         begins_s = round(at_s, 3)
         # Limit the duration to a random part of the remaining time, so that the fault ends within `span_s`.
         lasts_s = round(min(rng.expovariate(1.0 / mean_gap_s), rng.random() * (span_s - at_s)), 3)
@@ -273,8 +264,8 @@ def random_schedule(
             begins_s,
             kind,
             _draw_targets(rng, kind, hosts, limit),
-            max(lasts_s, _STEP_S),
-            rng.choice(_DRAWN[kind]) if kind in _DRAWN else 0.0,
+            max(lasts_s, _MIN_DURATION_S),
+            rng.choice(_RANDOM_VALUES[kind]) if kind in _RANDOM_VALUES else 0.0,
         )
         # The hosts that earlier faults still affect when this one begins.
         broken = frozenset[str]().union(*(other.victims for other in faults if other.ends_s > begins_s))
@@ -289,28 +280,40 @@ def _draw_targets(rng: random.Random, kind: Kind, hosts: Sequence[str], limit: i
 
     Most faults affect a single host. A partition has two groups, which do not always include every host.
     """
-    if kind in _EVERYWHERE:
+    if kind in _NETWORK_WIDE:
         return ()
-    if kind not in _BETWEEN:
+    if kind not in _GROUP_SEPARATORS:
         most = min(limit, len(hosts))
         return tuple(rng.sample(hosts, 1 if rng.random() < 0.75 else rng.randint(1, most)))
     order = rng.sample(hosts, len(hosts))
-    size = rng.randint(1, max(1, min(limit, len(hosts) // 2)))
+    size = rng.randint(1, min(limit, len(hosts) // 2))
     few, many = tuple(order[:size]), tuple(order[size:])
     if rng.random() < 0.25:
         many = many[: rng.randint(1, len(many))]
     return (few, many) if rng.random() < 0.5 else (many, few)
 
 
+def _check_value(kind: Kind, value: float) -> None:
+    if kind in _VALUES:
+        name, low, high = _VALUES[kind]
+        is_valid = low <= value <= high and 0.0 < value < math.inf
+        allowed = f"the {name} must be a finite, positive number between {low:g} and {high:g}"
+    else:
+        is_valid = 0.0 <= value <= 0.0  # unlike `==`, this raises TypeError for a value such as None
+        allowed = "this kind of fault takes no value"
+    if not is_valid:
+        raise ValueError(f"value={value!r} is invalid for a {kind} fault: {allowed}")
+
+
 def _check_targets(kind: Kind, targets: Targets) -> None:
-    if kind in _EVERYWHERE:
+    if kind in _NETWORK_WIDE:
         if targets:
             raise ValueError(
                 f"targets must be empty because a {kind} fault affects the whole network, got {targets!r}"
             )
         return
-    groups: tuple[object, ...] = targets if kind in _BETWEEN else (targets,)
-    if kind in _BETWEEN and len(groups) != 2:
+    groups: tuple[object, ...] = targets if kind in _GROUP_SEPARATORS else (targets,)
+    if kind in _GROUP_SEPARATORS and len(groups) != 2:
         raise ValueError(f"a {kind} fault requires two tuples of host names, got targets={targets!r}")
     names: list[str] = []
     for group in groups:
@@ -335,13 +338,15 @@ def _read(line: str) -> Fault:
     kind = cast("Kind", match["kind"])
     text = match["targets"]
     targets: Targets
-    if kind in _BETWEEN:
-        sides = [_read_group(side) for side in text.split(_BETWEEN[kind].strip())]
+    if kind in _GROUP_SEPARATORS:
+        sides = [_read_group(side) for side in text.split(_GROUP_SEPARATORS[kind].strip())]
         if len(sides) != 2:
-            raise ValueError(f"a {kind} fault requires two groups of hosts, as in 'a,b{_BETWEEN[kind]}c'")
+            raise ValueError(
+                f"a {kind} fault requires two groups of hosts, as in 'a,b{_GROUP_SEPARATORS[kind]}c'"
+            )
         targets = (sides[0], sides[1])
     else:
-        targets = () if kind in _EVERYWHERE and text == "*" else _read_group(text)
+        targets = () if kind in _NETWORK_WIDE and text == "*" else _read_group(text)
     word = _VALUES[kind][0] if kind in _VALUES else None
     if match["word"] != word:
         raise ValueError(

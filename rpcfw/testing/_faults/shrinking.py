@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from rpcfw.testing._faults.schedule import Fault, Schedule, Targets
 
@@ -39,20 +39,20 @@ def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], *, attempts: i
     if attempts < 1:
         raise ValueError(f"attempts must be at least 1, got {attempts}")
     oracle = _Oracle(fails, attempts)
-    if not oracle.ask(schedule.faults):
+    if not oracle.reproduces(schedule.faults):
         raise ValueError(f"cannot shrink the schedule because it does not reproduce the failure:\n{schedule}")
-    if oracle.ask(()):
+    if oracle.reproduces(()):
         return Schedule()
     faults = _fewest(schedule.faults, oracle)
     for index in range(len(faults)):
         faults = _with_fewer_hosts(faults, index, oracle)
-    # The faults before the latest round of shortening. The empty initial value makes the loop run at least once.
-    longer: Faults = ()
     # Repeat until nothing changes: if one fault only has to outlast another, shortening that one helps both.
-    while faults != longer:
-        longer = faults
+    while True:
+        previous = faults
         for index in range(len(faults)):
             faults = _shorter(faults, index, oracle)
+        if faults == previous:
+            break
     faults = _rounder_together(faults, oracle)
     for index in range(len(faults)):
         faults = _rounder(faults, index, oracle)
@@ -70,7 +70,7 @@ class _Oracle:
         self._left = attempts
         self._answers: dict[Schedule, bool] = {}
 
-    def ask(self, faults: Faults) -> bool:
+    def reproduces(self, faults: Faults) -> bool:
         schedule = Schedule(faults)
         if schedule not in self._answers:
             if not self._left:
@@ -86,12 +86,12 @@ def _fewest(faults: Faults, oracle: _Oracle) -> Faults:
     while len(faults) > 1:
         bounds = [len(faults) * part // parts for part in range(parts + 1)]
         slices = [slice(*pair) for pair in itertools.pairwise(bounds)]
-        alone = next((faults[part] for part in slices if oracle.ask(faults[part])), None)
+        alone = next((faults[part] for part in slices if oracle.reproduces(faults[part])), None)
         if alone is not None:
             faults, parts = alone, 2
             continue
         others = (faults[: part.start] + faults[part.stop :] for part in slices)
-        without = next((rest for rest in others if oracle.ask(rest)), None)
+        without = next((rest for rest in others if oracle.reproduces(rest)), None)
         if without is not None:
             faults, parts = without, max(parts - 1, 2)
         elif parts < len(faults):
@@ -104,21 +104,23 @@ def _fewest(faults: Faults, oracle: _Oracle) -> Faults:
 def _with_fewer_hosts(faults: Faults, index: int, oracle: _Oracle) -> Faults:
     """Try to remove each host from a fault, keeping the removals that still reproduce the failure."""
     for host in faults[index].hosts:
-        for targets in _without(faults[index], host):
+        targets = _targets_without(faults[index], host)
+        if targets is not None:
             simpler = _replaced(faults, index, dataclasses.replace(faults[index], targets=targets))
-            if oracle.ask(simpler):
+            if oracle.reproduces(simpler):
                 faults = simpler
     return faults
 
 
-def _without(fault: Fault, host: str) -> Iterator[Targets]:
-    """Yield the targets of a fault without the given host, unless no host would be left in one of its groups."""
+def _targets_without(fault: Fault, host: str) -> Targets | None:
+    """Return the targets of a fault without the given host, or None if that would leave a group empty."""
     if fault.kind in ("partition", "one_way"):
         one, other = (tuple(name for name in group if name != host) for group in fault.groups)
         if one and other:
-            yield one, other
+            return one, other
     elif len(fault.hosts) > 1:
-        yield tuple(name for name in fault.hosts if name != host)
+        return tuple(name for name in fault.hosts if name != host)
+    return None
 
 
 def _shorter(faults: Faults, index: int, oracle: _Oracle) -> Faults:
@@ -132,7 +134,7 @@ def _shorter(faults: Faults, index: int, oracle: _Oracle) -> Faults:
     while low < high:
         middle = (low + high) // 2
         simpler = _replaced(faults, index, dataclasses.replace(fault, lasts_s=durations[middle]))
-        if oracle.ask(simpler):
+        if oracle.reproduces(simpler):
             faults, high = simpler, middle
         else:
             low = middle + 1
@@ -143,7 +145,7 @@ def _rounder_together(faults: Faults, oracle: _Oracle) -> Faults:
     """Round the start times of all faults as coarsely as possible while still reproducing the failure."""
     for digits in _DIGITS:
         simpler = tuple(dataclasses.replace(fault, at_s=_floor(fault.at_s, digits)) for fault in faults)
-        if oracle.ask(simpler):
+        if oracle.reproduces(simpler):
             return simpler
     return faults
 
@@ -152,14 +154,14 @@ def _rounder(faults: Faults, index: int, oracle: _Oracle) -> Faults:
     """Round a fault's start time and duration down as coarsely as possible while still reproducing the failure."""
     for digits in _DIGITS:
         fault = dataclasses.replace(faults[index], at_s=_floor(faults[index].at_s, digits))
-        if oracle.ask(_replaced(faults, index, fault)):
+        if oracle.reproduces(_replaced(faults, index, fault)):
             faults = _replaced(faults, index, fault)
             break
     for digits in _DIGITS:
         lasts_s = _floor(faults[index].lasts_s, digits)
         if lasts_s > 0.0:
             simpler = _replaced(faults, index, dataclasses.replace(faults[index], lasts_s=lasts_s))
-            if oracle.ask(simpler):
+            if oracle.reproduces(simpler):
                 return simpler
     return faults
 

@@ -15,10 +15,10 @@ Step = Callable[[], object]
 """A cleanup step. It must be implemented in C, because Python functions cannot be called at the recursion limit."""
 
 
-def discard(running: Sequence[Step], kept: list[Any]) -> None:
+def discard(closers: Sequence[Step], objects: list[Any]) -> None:
     """Destroy a list of coroutines and other objects without running their `finally` blocks or finalizers.
 
-    `running` has the `close` method of each coroutine. `kept` has the objects to release, and is emptied.
+    `closers` has the `close` method of each coroutine. `objects` has the objects to release, and is emptied.
 
     Call `gc.collect()` first. Otherwise, the finalizers of unrelated unreachable objects are skipped too.
     """
@@ -32,7 +32,7 @@ def discard(running: Sequence[Step], kept: list[Any]) -> None:
         sys.setprofile(None)
     sys.unraisablehook = id  # a C function that silently swallows each RecursionError
     try:
-        _at_the_limit([*running, kept.clear, gc.collect])
+        _at_the_limit([*closers, objects.clear, gc.collect])
     finally:
         sys.unraisablehook = hook
         if callable(profile):

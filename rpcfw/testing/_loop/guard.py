@@ -34,10 +34,10 @@ _THREADS = "use asyncio.to_thread, which the simulated loop runs inline"
 _LOCKS = "a simulation has no other threads to wait for; use asyncio's Event, Queue or Lock"
 
 _UNGUARDED: ContextVar[bool] = ContextVar("rpcfw_sim_unguarded", default=False)
-_OBSERVERS = ("pydevd", "_pydev", "debugpy", "logging")
+_EXEMPT_MODULES = ("pydevd", "_pydev", "debugpy", "logging")
 """The modules that may block or perform real I/O during a simulation: debuggers and `logging`."""
 _NEAR_FRAMES = 8
-"""The number of stack frames to search for a module in `_OBSERVERS`."""
+"""The number of stack frames to search for a module in `_EXEMPT_MODULES`."""
 
 
 class _Call(NamedTuple):
@@ -100,9 +100,9 @@ class _Guard:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._threads: Counter[int] = Counter()
-        self._before: list[tuple[Any, str, Any]] = []
+        self._originals: list[tuple[Any, str, Any]] = []
 
-    def watches(self) -> bool:
+    def is_thread_guarded(self) -> bool:
         """Return whether the current thread is running a simulated event loop."""
         return threading.get_ident() in self._threads
 
@@ -110,7 +110,7 @@ class _Guard:
         with self._lock:
             if not self._threads:
                 for call in CALLS:
-                    self._before.append((call.owner, call.name, vars(call.owner).get(call.name)))
+                    self._originals.append((call.owner, call.name, vars(call.owner).get(call.name)))
                     setattr(call.owner, call.name, _refusing(call, getattr(call.owner, call.name)))
             self._threads[threading.get_ident()] += 1
 
@@ -121,8 +121,8 @@ class _Guard:
             if not self._threads[thread]:
                 del self._threads[thread]
             if not self._threads:
-                while self._before:
-                    owner, name, own = self._before.pop()
+                while self._originals:
+                    owner, name, own = self._originals.pop()
                     if own is None:
                         delattr(owner, name)  # the class inherits it
                     else:
@@ -159,21 +159,23 @@ def unguarded() -> Iterator[None]:
 def _refusing(call: _Call, original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def refuse(*args: Any, **options: Any) -> Any:
-        if _GUARD.watches() and not (_UNGUARDED.get() or call.harmless(*args, **options) or _observing()):
+        if _GUARD.is_thread_guarded() and not (
+            _UNGUARDED.get() or call.harmless(*args, **options) or _is_caller_exempt()
+        ):
             raise RealIOError(call.label, call.instead)
         return original(*args, **options)
 
     return refuse
 
 
-def _observing() -> bool:
+def _is_caller_exempt() -> bool:
     """Return whether the call comes from a debugger or from the `logging` module."""
     # Skip this function and `refuse`, to start at the caller of the guarded function.
     frame: FrameType | None = sys._getframe(2)
     for _ in range(_NEAR_FRAMES):
         if frame is None:
             break
-        if str(frame.f_globals.get("__name__")).startswith(_OBSERVERS):
+        if str(frame.f_globals.get("__name__")).startswith(_EXEMPT_MODULES):
             return True
         frame = frame.f_back
     return False

@@ -76,39 +76,41 @@ class GeneratorsInOrder:
     # Generators of crashed hosts are skipped, because their code must not run.
 
     def __init__(self) -> None:
-        self._kept: dict[int, tuple[weakref.ref[AsyncGenerator[Any, Any]], weakref.ref[SimHost] | None]] = {}
-        self._swept = 0
+        self._entries: dict[
+            int, tuple[weakref.ref[AsyncGenerator[Any, Any]], weakref.ref[SimHost] | None]
+        ] = {}
+        self._size_after_cleanup = 0
 
     def add(self, generator: AsyncGenerator[Any, Any]) -> None:
         """Track a generator of the current host, using a weak reference."""
-        # `_swept` is the size after the last cleanup. Waiting until it has doubled keeps the average cost constant.
-        if len(self._kept) > 2 * self._swept + _FEW_GENERATORS:
-            self._kept = {number: entry for number, entry in self._kept.items() if entry[0]() is not None}
-            self._swept = len(self._kept)
+        # Remove the entries of collected generators. Waiting until the size has doubled keeps the average cost low.
+        if len(self._entries) > 2 * self._size_after_cleanup + _FEW_GENERATORS:
+            self._entries = {key: entry for key, entry in self._entries.items() if entry[0]() is not None}
+            self._size_after_cleanup = len(self._entries)
         self.discard(generator)  # remove any stale entry with the same id
         host = current_host()
-        self._kept[id(generator)] = weakref.ref(generator), None if host is None else weakref.ref(host)
+        self._entries[id(generator)] = weakref.ref(generator), None if host is None else weakref.ref(host)
 
     def discard(self, generator: AsyncGenerator[Any, Any]) -> None:
         """Remove a generator."""
-        self._kept.pop(id(generator), None)
+        self._entries.pop(id(generator), None)
 
     def take(self, generator: AsyncGenerator[Any, Any]) -> tuple[bool, SimHost | None]:
         """Stop tracking an async generator that is being finalized."""
         # Returns a tuple `(may_run, host)`. `may_run` is False if the generator's simulated host has crashed or no
         # longer exists.
-        _, host = self._kept.pop(id(generator), (None, None))
+        _, host = self._entries.pop(id(generator), (None, None))
         return _may_run(host), None if host is None else host()
 
     def clear(self) -> None:
         """Stop tracking all generators."""
-        self._kept.clear()
+        self._entries.clear()
 
     def __len__(self) -> int:
         return len(list(iter(self)))
 
     def __iter__(self) -> Iterator[AsyncGenerator[Any, Any]]:
-        living = [(ref(), host) for ref, host in self._kept.values()]
+        living = [(ref(), host) for ref, host in self._entries.values()]
         return (generator for generator, host in living if generator is not None and _may_run(host))
 
 

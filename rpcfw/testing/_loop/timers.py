@@ -67,16 +67,17 @@ class Timers:
     """The pending timers of a simulated event loop, in a heap ordered by due time."""
 
     def __init__(self) -> None:
+        # Each entry is `(global due time, sequence number, timer)`. The sequence number breaks ties.
         self.heap: list[tuple[float, int, SimTimer]] = []
-        self._cancelled = 0
-        self._next = itertools.count().__next__
+        self._cancelled_count = 0
+        self._next_sequence_number = itertools.count().__next__
 
     def set(self, timer: SimTimer) -> None:
         """Add a timer. Raises ValueError if its time is NaN."""
         due = timer._when if timer.clock is None else _due(timer)
         if math.isnan(due):
             raise ValueError("timer delay must be a number of seconds, got nan")
-        heapq.heappush(self.heap, (due, self._next(), timer))
+        heapq.heappush(self.heap, (due, self._next_sequence_number(), timer))
         timer._scheduled = True  # makes asyncio notify the loop of a cancellation
 
     def next_due(self) -> float:
@@ -84,7 +85,7 @@ class Timers:
         heap = self.heap
         while heap and heap[0][2]._cancelled:
             heapq.heappop(heap)[2]._scheduled = False
-            self._cancelled -= 1
+            self._cancelled_count -= 1
         return heap[0][0] if heap else math.inf
 
     def move_due(self, now: float, ready: deque[asyncio.Handle]) -> None:
@@ -94,14 +95,14 @@ class Timers:
             timer = heapq.heappop(heap)[2]
             timer._scheduled = False
             if timer._cancelled:
-                self._cancelled -= 1
+                self._cancelled_count -= 1
             else:
                 ready.append(timer)
 
     def cancelled(self) -> None:
         """Count a cancelled timer, and purge cancelled timers from the heap once many have accumulated."""
-        self._cancelled += 1
-        if self._cancelled > _FEW_CANCELLED and 2 * self._cancelled > len(self.heap):
+        self._cancelled_count += 1
+        if self._cancelled_count > _FEW_CANCELLED and 2 * self._cancelled_count > len(self.heap):
             self._keep(lambda timer: not timer._cancelled)
 
     def clock_changed(self, host: SimHost) -> None:
@@ -120,7 +121,7 @@ class Timers:
         taken = [timer for _, _, timer in self.heap if timer.clock is host and not timer._cancelled]
         for timer in taken:
             timer._scheduled = False
-        # Cancelled timers stay in the heap, because `self._cancelled` still counts them.
+        # Cancelled timers stay in the heap, because `self._cancelled_count` still counts them.
         self.heap = [entry for entry in self.heap if entry[2].clock is not host or entry[2]._cancelled]
         heapq.heapify(self.heap)
         return taken
@@ -131,7 +132,7 @@ class Timers:
 
     def __len__(self) -> int:
         """Return the number of timers that have not been cancelled."""
-        return len(self.heap) - self._cancelled
+        return len(self.heap) - self._cancelled_count
 
     def of_hosts(self) -> int:
         """Return the number of active timers that were set by hosts."""
@@ -140,14 +141,15 @@ class Timers:
     def _keep(self, wanted: Callable[[SimTimer], bool]) -> None:
         kept = []
         for entry in self.heap:
-            if wanted(entry[2]):
+            _, _, timer = entry
+            if wanted(timer):
                 kept.append(entry)
             else:
-                entry[2]._scheduled = False
-                entry[2].cancel()
+                timer._scheduled = False  # otherwise `cancel` would call `Timers.cancelled`
+                timer.cancel()
         heapq.heapify(kept)
         self.heap = kept
-        self._cancelled = 0
+        self._cancelled_count = 0
 
 
 def _due(timer: SimTimer) -> float:

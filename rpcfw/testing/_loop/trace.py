@@ -28,8 +28,8 @@ LOST = "lost"
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _encode = msgspec.msgpack.Encoder(enc_hook=str).encode
-_NOTHING: Mapping[str, Detail] = MappingProxyType({})
-_UNHASHED = 64
+_NO_DETAILS: Mapping[str, Detail] = MappingProxyType({})
+_DIGEST_BATCH = 64
 """Number of events that are added to the digest at once."""
 
 
@@ -62,6 +62,7 @@ _Fields: TypeAlias = tuple[int, float, str, str, str, Mapping[str, Detail]]
 _Message: TypeAlias = tuple[int, float, str, str, str, int, str]
 """The fields of a network message event, with the message ID and the peer in place of the details."""
 _MESSAGE_FIELDS: Final = 7
+"""The length of a `_Message`, which distinguishes it from `_Fields`."""
 
 
 class Trace:
@@ -100,11 +101,11 @@ class Trace:
                     f"field {name!r} of a {kind!r} event must be a str, int, float, bool or None, "
                     f"got {type(value).__name__}: {value!r}"
                 )
-        event = (self.recorded, self._now(), kind, host, text, details or _NOTHING)
+        event = (self.recorded, self._now(), kind, host, text, details or _NO_DETAILS)
         self._kept.append(event)
         self._unhashed.append(event)
         self.recorded += 1
-        if len(self._unhashed) >= _UNHASHED:
+        if len(self._unhashed) >= _DIGEST_BATCH:
             self._update_digest()
 
     def carried(self, kind: str, host: str, text: str, message: int, peer: str) -> None:
@@ -113,7 +114,7 @@ class Trace:
         self._kept.append(event)
         self._unhashed.append(event)
         self.recorded += 1
-        if len(self._unhashed) >= _UNHASHED:
+        if len(self._unhashed) >= _DIGEST_BATCH:
             self._update_digest()
 
     def _update_digest(self) -> None:

@@ -32,7 +32,7 @@ _MAX_BUSY_TURNS = 1_000_000
 _BUSY_TURNS, _BUSY_S = 1_000, 0.001
 """The clock advances by `_BUSY_S` every `_BUSY_TURNS` busy iterations, so that code that polls it makes progress."""
 _COLLECTED_EVERY = ((1_000_000, 2), (20_000, 1), (1_000, 0))
-"""The number of iterations between garbage collections of each generation; see `steady_garbage`."""
+"""Pairs of an interval in loop iterations and the garbage collector's generation to collect; see `steady_garbage`."""
 _FROZEN_BY_PYTHON = 1_000
 """The freeze count that indicates a call to `gc.freeze`. Python 3.12 itself reports a few hundred frozen objects."""
 _SHOWN_FRAMES = 4
@@ -56,18 +56,18 @@ def steady_garbage() -> Iterator[None]:
     """
     # The simulated event loop runs the collector at fixed intervals instead. Otherwise, finalizers could schedule
     # callbacks at different times in each run. Existing objects are excluded with `gc.freeze` to keep collections fast.
-    enabled = gc.isenabled()
+    was_enabled = gc.isenabled()
     # `gc.unfreeze` unfreezes all objects, so do not freeze in a nested block or if other code has already done so.
-    frozen = enabled and gc.get_freeze_count() < _FROZEN_BY_PYTHON
+    should_freeze = was_enabled and gc.get_freeze_count() < _FROZEN_BY_PYTHON
     gc.disable()
-    if frozen:
+    if should_freeze:
         gc.freeze()
     try:
         yield
     finally:
-        if frozen:
+        if should_freeze:
             gc.unfreeze()
-        if enabled:
+        if was_enabled:
             gc.enable()
 
 
@@ -93,13 +93,14 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._now = START_S
         self._limit_s = math.inf if limit_s is None else limit_s
         self._ends_at = START_S + self._limit_s
-        self._rested_at = 0  # the last iteration in which the loop waited
+        self._last_idle_turn = 0
         self._timers = Timers()
+        # The paused hosts, each with the callbacks that have become ready during its pause.
         self._held: dict[SimHost, list[asyncio.Handle]] = {}
         self._has_dead_hosts = False
-        self._late: list[asyncio.Handle] = []  # handles of crashed hosts
-        self._rngs = 0
-        self._order = self.rng("order") if permute else None
+        self._crashed_handles: list[asyncio.Handle] = []
+        self._rng_count = 0
+        self._shuffle_rng = self.rng("order") if permute else None
         self.next_task = itertools.count(1).__next__
         """Returns the next task number."""
         hashes = self.rng("hashes")
@@ -120,17 +121,17 @@ class VirtualLoop(asyncio.BaseEventLoop):
         rpcfw gets its random generators from this method if the running loop has it (`_core/runtime/rng.py`). Raft and
         transactions also recognize a simulated loop by it.
         """
-        self._rngs += 1
-        return self.rng(f"asked for {self._rngs}")
+        self._rng_count += 1
+        return self.rng(f"asked for {self._rng_count}")
 
     @contextlib.contextmanager
     def in_order(self) -> Iterator[None]:
         """Disable the shuffling of ready callbacks within the block, for code that relies on asyncio's order."""
-        order, self._order = self._order, None
+        rng_before, self._shuffle_rng = self._shuffle_rng, None
         try:
             yield
         finally:
-            self._order = order
+            self._shuffle_rng = rng_before
 
     # ------------------------------------------------------------------------------------------------ time
 
@@ -271,8 +272,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         turns = self.turns = self.turns + 1
         ready = self._ready
         if not ready and not self._stopping:
-            self._jump()
-        busy_turns = turns - self._rested_at
+            self._advance_to_next_timer()
+        busy_turns = turns - self._last_idle_turn
         if busy_turns and not busy_turns % _BUSY_TURNS:
             self._handle_busy_loop(busy_turns)
         # At each multiple of the shortest interval, collect the oldest generation that is due.
@@ -282,37 +283,38 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if timers.heap and timers.heap[0][0] <= self._now:
             timers.move_due(self._now, ready)
         count = len(ready)
-        if count > 1 and self._order is not None:
-            _permute(ready, self._order)
+        if count > 1 and self._shuffle_rng is not None:
+            _permute(ready, self._shuffle_rng)
         for _ in range(count):
             handle = ready.popleft()
             if handle._cancelled:
                 continue
-            if not ((self._held or self._has_dead_hosts) and self._holds_back(handle)):
-                handle._run()
+            if (self._held or self._has_dead_hosts) and self._set_aside(handle):
+                continue
+            handle._run()
 
-    def _holds_back(self, handle: asyncio.Handle) -> bool:
+    def _set_aside(self, handle: asyncio.Handle) -> bool:
         """Set a callback aside if its host is paused or has crashed, and return whether it was set aside."""
         host = host_of(handle._context)  # type: ignore[attr-defined]  # a handle always has one
         if host is None:
             return False
         if host.dead:
             # Dropping the handle could run the host's finalizers, so keep it until `close` discards it.
-            self._late.append(handle)
+            self._crashed_handles.append(handle)
             return True
         if host not in self._held:
             return False
         self._held[host].append(handle)
         return True
 
-    def _jump(self) -> None:
+    def _advance_to_next_timer(self) -> None:
         due = self._timers.next_due()
         if due == math.inf:
             raise self._deadlock("deadlock: all tasks are blocked and no timer is scheduled")
         if due > self._ends_at:
             raise self._deadlock(f"the virtual time limit of {self._limit_s:g} s was exceeded")
         if due > self._now:
-            self._now, self._rested_at = due, self.turns
+            self._now, self._last_idle_turn = due, self.turns
 
     def _handle_busy_loop(self, turns: int) -> None:
         """Handle an event loop that has run for many iterations without becoming idle.
@@ -326,7 +328,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._now += _BUSY_S
 
     def _deadlock(self, why: str) -> DeadlockError:
-        self._rested_at = self.turns  # reset the limits, so that the remaining tasks can finish
+        self._last_idle_turn = self.turns  # reset the limits, so that the remaining tasks can finish
         self._ends_at = self._now + self._limit_s
         lines = [f"{why} ({self._now - START_S:g} s after the start, seed {self.seed})"]
         lines += [f"  {_describe(task)}" for task in self.tasks()]
@@ -343,9 +345,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         super().close()
         self._timers.clear()
         self._held.clear()
-        if self._late:
+        if self._crashed_handles:
             gc.collect()
-            discard([], self._late)
+            discard([], self._crashed_handles)
 
 
 def _permute(ready: deque[asyncio.Handle], rng: random.Random) -> None:

@@ -97,7 +97,7 @@ class SimDatagrams(asyncio.DatagramTransport):
         self._remote = remote
         self._protocol: asyncio.DatagramProtocol | None = None
         self._events: deque[tuple[bytes, Address] | Exception] = deque()
-        self._bytes = 0
+        self._buffered_bytes = 0
         self._scheduled = self._connection_made_called = self._closing = False
 
     def bind(self, address: str, port: int, *, share: bool) -> None:
@@ -120,9 +120,9 @@ class SimDatagrams(asyncio.DatagramTransport):
 
     def put(self, data: bytes, source: Address) -> bool:
         """Buffer an incoming datagram. Returns False if the buffer is full."""
-        if self._bytes + len(data) > RECEIVE_BUFFER_BYTES:
+        if self._buffered_bytes + len(data) > RECEIVE_BUFFER_BYTES:
             return False
-        self._bytes += len(data)
+        self._buffered_bytes += len(data)
         self._events.append((data, source))
         self._wake()
         return True
@@ -177,9 +177,9 @@ class SimDatagrams(asyncio.DatagramTransport):
     def _wake(self) -> None:
         if not self._scheduled and self._protocol is not None:
             self._scheduled = True
-            self._loop.call_soon(self._turn, context=self._context)
+            self._loop.call_soon(self._process_events, context=self._context)
 
-    def _turn(self) -> None:
+    def _process_events(self) -> None:
         self._scheduled = False
         protocol = self._protocol
         if protocol is None:
@@ -210,7 +210,7 @@ class SimDatagrams(asyncio.DatagramTransport):
         if isinstance(event, Exception):
             protocol.error_received(event)
         else:
-            self._bytes -= len(event[0])
+            self._buffered_bytes -= len(event[0])
             protocol.datagram_received(*event)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:

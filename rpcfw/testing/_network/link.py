@@ -42,13 +42,13 @@ class SimLink(asyncio.Transport):
         self._socket = socket
         self._protocol: asyncio.BaseProtocol | None = protocol
         self._context = context
-        self._after = lost
+        self._on_lost = lost
         self._buffer: deque[Data] = deque()
         self._buffered = 0
         self._high, self._low = write_buffer_limits()
         self._scheduled = self._connection_made_called = False
         self._reading_paused = self._writing_paused = False
-        self._eof_wanted = self._eof_delivered = False
+        self._eof_requested = self._eof_delivered = False
         # While only `_closing` is set, buffered data is still being sent. `_ended` means that the socket is closed.
         self._closing = self._ended = False
         self._error: Exception | None = None
@@ -76,7 +76,7 @@ class SimLink(asyncio.Transport):
         """Queue data for sending. The data is copied unless it is a `bytes` object."""
         if not isinstance(data, (bytes, bytearray, memoryview)):
             raise TypeError(f"data must be bytes, bytearray or memoryview, not {type(data).__name__}")
-        if self._eof_wanted:
+        if self._eof_requested:
             raise RuntimeError("cannot call write() after write_eof()")
         owned = data if isinstance(data, bytes) else memoryview(data).tobytes()
         if self._closing or not owned:
@@ -94,8 +94,8 @@ class SimLink(asyncio.Transport):
 
     def write_eof(self) -> None:
         """Close the write side after the buffered data is sent. Reading continues."""
-        if not self._closing and not self._eof_wanted:
-            self._eof_wanted = True
+        if not self._closing and not self._eof_requested:
+            self._eof_requested = True
             self._drain()
 
     def can_write_eof(self) -> bool:
@@ -131,7 +131,7 @@ class SimLink(asyncio.Transport):
             self._buffered -= len(chunk)
             self._socket.write(chunk)
         self._socket.wants_room = bool(self._buffer)
-        if self._eof_wanted and not self._buffer:
+        if self._eof_requested and not self._buffer:
             self._socket.shut()
 
     # ------------------------------------------------------------------------------------------- reading
@@ -161,11 +161,11 @@ class SimLink(asyncio.Transport):
         elif self._socket.at_end and not self._eof_delivered:
             self._eof_delivered = True
             try:
-                stays = isinstance(self._protocol, _READERS) and self._protocol.eof_received()
+                keep_open = isinstance(self._protocol, _STREAM_PROTOCOLS) and self._protocol.eof_received()
             except Exception as error:
                 self._fail(error, "protocol.eof_received() failed on a simulated connection")
                 return
-            if not stays:
+            if not keep_open:
                 self.close()
 
     def _deliver(self) -> None:
@@ -187,19 +187,19 @@ class SimLink(asyncio.Transport):
         """Schedule the delivery of pending socket events to the asyncio protocol. Safe to call from any context."""
         if not self._scheduled and self._protocol is not None:
             self._scheduled = True
-            self._loop.call_soon(self._turn, context=self._context)
+            self._loop.call_soon(self._process_events, context=self._context)
 
-    def _turn(self) -> None:
+    def _process_events(self) -> None:
         """Notify the asyncio protocol of the next socket event, such as a new connection, data or a close."""
         self._scheduled = False
         if not self._connection_made_called:
-            self._make()
+            self._call_connection_made()
         elif self._ended:
             self._call_connection_lost()
             return
         else:
-            if self._buffer or self._closing or self._writing_paused or self._eof_wanted:
-                self._write_on()
+            if self._buffer or self._closing or self._writing_paused or self._eof_requested:
+                self._continue_writing()
             if self.is_reading():
                 self._read()
         if self._ended or (self.is_reading() and self._has_events()):
@@ -209,7 +209,7 @@ class SimLink(asyncio.Transport):
         socket = self._socket
         return bool(socket.readable or socket.broken or (socket.at_end and not self._eof_delivered))
 
-    def _make(self) -> None:
+    def _call_connection_made(self) -> None:
         self._connection_made_called = True
         if self._protocol is not None:
             try:
@@ -220,7 +220,7 @@ class SimLink(asyncio.Transport):
             self.made.set_result(None)
         self._wake()
 
-    def _write_on(self) -> None:
+    def _continue_writing(self) -> None:
         if self._buffer and self._socket.broken is not None:
             self._end(self._socket.broken)
             return
@@ -278,11 +278,11 @@ class SimLink(asyncio.Transport):
             except Exception as error:
                 self._report(error, "protocol.connection_lost() failed on a simulated connection")
             finally:
-                self._after(self)
+                self._on_lost(self)
 
     def _report(self, error: Exception, message: str) -> None:
         details = {"message": message, "exception": error, "transport": self, "protocol": self._protocol}
         self._loop.call_exception_handler(details)
 
 
-_READERS = (asyncio.Protocol, asyncio.BufferedProtocol)
+_STREAM_PROTOCOLS = (asyncio.Protocol, asyncio.BufferedProtocol)

@@ -126,7 +126,7 @@ class SimServer(asyncio.AbstractServer):
         self._loop.call_soon(self._create_link, socket, context, context=context)
 
     def _create_link(self, socket: TcpSocket, context: Context) -> None:
-        if self._closed or not self._serving:
+        if not self._serving:
             socket.reset()
             return
         try:

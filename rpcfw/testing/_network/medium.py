@@ -100,7 +100,7 @@ class Medium:
     def __init__(self, rng: random.Random, trace: Recorder, default: Conditions) -> None:
         self.rng = rng
         self.trace = trace
-        self._carried = trace.carried if isinstance(trace, Trace) else _recorded_by(trace)
+        self._record_packet = trace.carried if isinstance(trace, Trace) else _recorded_by(trace)
         self.default = default
         self.extra_loss = 0.0
         """The network-wide probability of packet loss, applied in addition to `Conditions.loss`."""
@@ -108,6 +108,7 @@ class Medium:
         self._by_address: dict[str, NetHost] = {}
         self._conditions: dict[tuple[str, str], Conditions] = {}
         self._blocked: set[tuple[str, str]] = set()
+        # For each (source, target) with limited bandwidth, the time at which all queued packets have been sent.
         self._free_at: dict[tuple[str, str], float] = {}
         self._messages = itertools.count()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -191,16 +192,19 @@ class Medium:
         message = next(self._messages)
         if parcel.text:
             peer = target.name if target else parcel.address
-            self._carried(SEND, source.name, parcel.text, message, peer)
+            self._record_packet(SEND, source.name, parcel.text, message, peer)
+        if target is None:
+            self._lose(message, parcel, target, "no such host")
+            return Trip(now, now)
         conditions = self.way(source, target)
-        slowness = source.slowness * (target.slowness if target else 1.0)
+        slowness = source.slowness * target.slowness
         departs = now
-        if conditions.bandwidth_bytes_s is not None and target is not None and parcel.text:
+        if conditions.bandwidth_bytes_s is not None and parcel.text:
             departs = self._depart(parcel, target, conditions.bandwidth_bytes_s, slowness)
-        # Skip the checks in `_lost_at_once` in the usual case, in which nothing can drop the packet.
-        if target is None or self._blocked or self.extra_loss or conditions.loss or departs == math.inf:
-            why = self._lost_at_once(parcel, target, conditions, departs)
-            if why or target is None:
+        # Skip the checks in `_drop_reason` in the usual case, in which nothing can drop the packet.
+        if self._blocked or self.extra_loss or conditions.loss or departs == math.inf:
+            why = self._drop_reason(parcel, target, conditions, departs)
+            if why:
                 self._lose(message, parcel, target, why)
                 return Trip(departs, departs)
         if parcel.datagram:
@@ -234,11 +238,8 @@ class Medium:
         self._free_at[way] = begins + parcel.size * slowness / bytes_s
         return self._free_at[way]
 
-    def _lost_at_once(
-        self, parcel: Parcel, target: NetHost | None, conditions: Conditions, departs: float
-    ) -> str:
-        if target is None:
-            return "no such host"
+    def _drop_reason(self, parcel: Parcel, target: NetHost, conditions: Conditions, departs: float) -> str:
+        """Decide whether a packet is dropped as it is sent. Return the reason, or an empty string if it is not."""
         if (parcel.source.name, target.name) in self._blocked:
             return "partition"
         if departs == math.inf:
@@ -257,13 +258,13 @@ class Medium:
             self._lose(message, parcel, target, "partition")
         else:
             if parcel.text:
-                self._carried(RECEIVE, target.name, parcel.text, message, parcel.source.name)
+                self._record_packet(RECEIVE, target.name, parcel.text, message, parcel.source.name)
             arrive(target)
 
     def _lose(self, message: int, parcel: Parcel, target: NetHost | None, why: str) -> None:
         if parcel.text:
             peer = target.name if target else parcel.address
-            self._carried(LOST, parcel.source.name, why, message, peer)
+            self._record_packet(LOST, parcel.source.name, why, message, peer)
 
 
 def _call_at_in(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.TimerHandle]:

@@ -75,7 +75,7 @@ class _SentSegment:
     segment: Segment
     end: int
     departs: float
-    again: bool = False
+    was_retransmitted: bool = False
 
 
 class RoundTrips:
@@ -133,33 +133,33 @@ class TcpSocket:
         self._wire = wire
         self._medium = wire.medium
         self._dials = dials
-        self._orphan = False  # whether the process has closed the socket
+        self._closed_by_process = False
         self._unsent = ByteQueue()
-        self._sent: deque[_SentSegment] = deque()
-        self._next = self._acked = 0
-        self._edge = 1  # the sequence number at which the peer's window ends
-        self._fin_wanted = self._fin_sent = False
-        self._expected = 0  # 0 until the peer's SYN arrives
+        self._in_flight: deque[_SentSegment] = deque()
+        self._send_next = self._send_acked = 0  # sequence numbers: SND.NXT and SND.UNA in RFC 9293
+        self._peer_window_end = 1  # at first, there is only room for the SYN
+        self._fin_requested = self._fin_sent = False
+        self._receive_next = 0  # RCV.NXT, which is 0 until the peer's SYN arrives
         self._out_of_order: dict[int, Segment] = {}
         self._inbox = ByteQueue()
-        self._advertised_edge = 0
+        self._advertised_window_end = 0
         self._fin_received = False
-        self._unacked_bytes = 0  # bytes received but not yet acknowledged
+        self._bytes_to_acknowledge = 0
         self._ack_timer: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         # `_due` is the time of the next retransmission or probe, and `_timer_at` is when `_timer` fires. If `_due`
         # moves later, the timer is left to fire early, and `_on_timeout` sets it again.
         self._due = self._timer_at = 0.0
-        self._progress_at = 0.0
+        self._progress_at = 0.0  # the connection's timeout is measured from this time
         self._attempts = 0
-        # `_next` at the last timeout. An acknowledgement below it shows that the following segment was lost too.
-        self._recover = 0
+        # An acknowledgement below this sequence number shows that the following segment was lost too.
+        self._send_next_at_timeout = 0
         self._round_trips = RoundTrips()
-        self._expiry: asyncio.TimerHandle | None = None
+        self._fin_wait_timer: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
         """Start the handshake by sending a SYN segment."""
-        self._send_new(Segment(self._next, syn=True), "SYN")
+        self._send_new(Segment(self._send_next, syn=True), "SYN")
 
     # --------------------------------------------------------------------------------------- the process
 
@@ -169,18 +169,18 @@ class TcpSocket:
         # `write` discards data once the connection has ended, so a writer must not wait for space.
         if self.gone:
             return SEND_BUFFER_BYTES
-        return max(0, SEND_BUFFER_BYTES - self._unsent.size - (self._next - self._acked))
+        return max(0, SEND_BUFFER_BYTES - self._unsent.size - (self._send_next - self._send_acked))
 
     def write(self, data: Data) -> None:
         """Send data, which must not be larger than `room`."""
         if not self.gone:
             self._unsent.append(data)
-            self._pump()
+            self._send_pending()
 
     def shut(self) -> None:
         """Close the write side by sending a FIN after all pending data."""
-        self._fin_wanted = True
-        self._pump()
+        self._fin_requested = True
+        self._send_pending()
 
     @property
     def readable(self) -> int:
@@ -198,13 +198,13 @@ class TcpSocket:
         filled = len(data)
         buffer[:filled] = data
         # Send a window update once reading has freed half of the buffer, because the peer may be waiting for space.
-        if not self.gone and self._new_edge() - self._advertised_edge >= RECEIVE_BUFFER_BYTES // 2:
+        if not self.gone and self._window_end() - self._advertised_window_end >= RECEIVE_BUFFER_BYTES // 2:
             self._acknowledge()
         return filled
 
     def close(self) -> None:
         """Close the socket after pending data is delivered. If there is unread data, send a reset, as Linux does."""
-        self._orphan, self.changed = True, _nothing
+        self._closed_by_process, self.changed = True, _nothing
         if self._inbox.size or not self.open:
             self.reset()
         else:
@@ -214,8 +214,8 @@ class TcpSocket:
     def reset(self) -> None:
         """Abort the connection, discarding undelivered data."""
         # As in RFC 9293, no reset is sent before the peer's SYN has arrived.
-        if not self.gone and self._expected:
-            self._wire.send(Segment(self._next, self._expected, rst=True), "RST")
+        if not self.gone and self._receive_next:
+            self._wire.send(Segment(self._send_next, self._receive_next, rst=True), "RST")
         self._terminate(None)
 
     def vanish(self) -> None:
@@ -230,60 +230,62 @@ class TcpSocket:
         if self.gone:
             return
         if segment.rst:
-            self._refused()
+            self._handle_reset()
             return
-        if not self._expected and not segment.syn:
+        if not self._receive_next and not segment.syn:
             return  # the segment belongs to an earlier connection with the same addresses
-        self._take_ack(segment)
+        self._handle_ack(segment)
         if segment.data or segment.syn or segment.fin or segment.probe:
-            self._take(segment)
-        if self._unsent.size or self._fin_wanted:
-            self._pump()
-        if self._orphan:
+            self._receive(segment)
+        if self._unsent.size or self._fin_requested:
+            self._send_pending()
+        if self._closed_by_process:
             self._finish_closing()
 
-    def _take_ack(self, segment: Segment) -> None:
-        self._edge = max(self._edge, segment.ack + segment.window)
+    def _handle_ack(self, segment: Segment) -> None:
+        self._peer_window_end = max(self._peer_window_end, segment.ack + segment.window)
         now = self._medium.now()
-        if segment.ack > self._acked:
-            self._acked = segment.ack
-            self._forget_sent(now)
+        if segment.ack > self._send_acked:
+            self._send_acked = segment.ack
+            self._drop_acknowledged(now)
             self._attempts = 0
             self._progress_at = now
-            if self._sent:
-                self._due = max(now, self._sent[0].departs) + self._rto_s()
-                if self._acked < self._recover:
-                    self._send_again()
+            if self._in_flight:
+                self._due = max(now, self._in_flight[0].departs) + self._rto_s()
+                if self._send_acked < self._send_next_at_timeout:
+                    self._retransmit()
                 self._arm()
             if self.wants_room:
                 self.changed()
-        elif not self._sent:
+        elif not self._in_flight:
             self._progress_at = now  # the peer answers probes, so it is alive but not reading
         if not self.open:
             self._check_open()
 
-    def _forget_sent(self, now: float) -> None:
+    def _drop_acknowledged(self, now: float) -> None:
         """Remove acknowledged segments from the retransmission queue, and update the round-trip time estimate."""
-        # Whether none of the acknowledged segments was retransmitted.
-        clear = True
+        any_retransmitted = False
         round_trip_s = math.nan
-        while self._sent and self._sent[0].end <= self._acked:
-            sent = self._sent.popleft()
-            clear = clear and not sent.again
+        while self._in_flight and self._in_flight[0].end <= self._send_acked:
+            sent = self._in_flight.popleft()
+            any_retransmitted |= sent.was_retransmitted
             round_trip_s = now - sent.departs
-        if clear:  # skip retransmitted segments, whose round-trip time is ambiguous (Karn's algorithm)
+        # After a retransmission, it is unknown which copy was acknowledged, so there is no sample (Karn's algorithm).
+        if not any_retransmitted:
             self._round_trips.add(round_trip_s)
 
-    def _take(self, segment: Segment) -> None:
-        in_order = has_advanced = segment.number == self._expected and not self._out_of_order
+    def _receive(self, segment: Segment) -> None:
+        # A segment that fills a gap does not count as in order, so that it is acknowledged without delay.
+        in_order = segment.number == self._receive_next and not self._out_of_order
+        has_advanced = in_order
         if in_order:
             self._append(segment)
-        elif segment.number >= self._expected:
+        elif segment.number >= self._receive_next:
             self._out_of_order[segment.number] = segment
-            while (following := self._out_of_order.pop(self._expected, None)) is not None:
+            while (following := self._out_of_order.pop(self._receive_next, None)) is not None:
                 self._append(following)
                 has_advanced = True
-        if self._orphan and self._inbox.size:
+        if self._closed_by_process and self._inbox.size:
             self.reset()  # the process has closed the socket and will never read the data
             return
         if segment.syn or segment.fin or segment.probe:
@@ -298,7 +300,7 @@ class TcpSocket:
     def _append(self, segment: Segment) -> None:
         """Add the data of an in-order TCP segment to the receive buffer, and record whether its FIN flag is set."""
         data = segment.data
-        self._expected = segment.number + len(data) + segment.syn + segment.fin
+        self._receive_next = segment.number + len(data) + segment.syn + segment.fin
         if data:
             self._inbox.append(data)
         if segment.fin:
@@ -308,25 +310,25 @@ class TcpSocket:
         """Schedule a TCP acknowledgement for the data received so far."""
         # It is sent without the usual delay if a segment arrived out of order or the peer may be waiting for window
         # space.
-        owed = self._unacked_bytes
-        self._unacked_bytes = owed + size
-        # The chained comparison is only true for the segment that reaches `_ACK_BYTES`.
-        if not in_order or self._unacked_bytes >= _ACK_BYTES > owed:
+        was_below_limit = self._bytes_to_acknowledge < _ACK_BYTES
+        self._bytes_to_acknowledge += size
+        reaches_limit = was_below_limit and self._bytes_to_acknowledge >= _ACK_BYTES
+        if not in_order or reaches_limit:
             self._medium.soon(self._flush_ack)
         elif self._ack_timer is None:
-            self._ack_timer = self._medium.later(_ACK_DELAY_S, self._ack_is_late)
+            self._ack_timer = self._medium.later(_ACK_DELAY_S, self._on_ack_timer)
 
-    def _ack_is_late(self) -> None:
+    def _on_ack_timer(self) -> None:
         self._ack_timer = None
         self._flush_ack()
 
     def _check_open(self) -> None:
         # The handshake is complete once the peer's SYN has arrived and this socket's SYN has been acknowledged.
-        if self._expected and self._acked:
+        if self._receive_next and self._send_acked:
             self.open = True
             self.changed()
 
-    def _refused(self) -> None:
+    def _handle_reset(self) -> None:
         if self._fin_received and self._fin_sent:
             self._terminate(None)  # both sides have closed it, and the peer has removed it already
         elif self._dials and not self.open:
@@ -336,82 +338,82 @@ class TcpSocket:
 
     def _finish_closing(self) -> None:
         """Remove the connection from the TCP stack if the socket is closed and both sides have sent a FIN."""
-        if not self._orphan or self.gone or not self._fin_sent or self._sent:
+        if not self._closed_by_process or self.gone or not self._fin_sent or self._in_flight:
             return
         if self._fin_received:
             self._terminate(None)
-        elif self._expiry is None:
-            self._expiry = self._medium.later(_FIN_WAIT_S, self._terminate, None)
+        elif self._fin_wait_timer is None:
+            self._fin_wait_timer = self._medium.later(_FIN_WAIT_S, self._terminate, None)
 
     def _terminate(self, error: OSError | None) -> None:
         if self.gone:
             return
         self.gone, self.broken = True, error
-        for timer in (self._timer, self._expiry, self._ack_timer):
+        for timer in (self._timer, self._fin_wait_timer, self._ack_timer):
             if timer is not None:
                 timer.cancel()
-        self._timer = self._expiry = self._ack_timer = None
+        self._timer = self._fin_wait_timer = self._ack_timer = None
         self._unsent.clear()
-        self._sent.clear()
+        self._in_flight.clear()
         self._out_of_order.clear()
         self._wire.forget()
         self.changed()
 
     # ------------------------------------------------------------------------------------------- sending
 
-    def _pump(self) -> None:
+    def _send_pending(self) -> None:
         """Send as much data as the peer's window allows."""
         if self.gone or not self.open:
             return
-        if self._unsent.size and self._next < self._edge:
+        if self._unsent.size and self._send_next < self._peer_window_end:
             most = self._wire.segment_bytes
-            while self._unsent.size and self._next < self._edge:
-                data = self._unsent.take(min(most, self._edge - self._next))
+            while self._unsent.size and self._send_next < self._peer_window_end:
+                data = self._unsent.take(min(most, self._peer_window_end - self._send_next))
                 # The zeros are `ack` and `window`, which `_emit` fills in.
-                self._send_new(Segment(self._next, 0, 0, data), f"{len(data)} B")
-        if self._fin_wanted and not self._fin_sent and not self._unsent.size:
+                self._send_new(Segment(self._send_next, 0, 0, data), f"{len(data)} B")
+        if self._fin_requested and not self._fin_sent and not self._unsent.size:
             self._fin_sent = True
-            self._send_new(Segment(self._next, fin=True), "FIN")
-        if self._unsent.size and not self._sent and self._timer is None:
+            self._send_new(Segment(self._send_next, fin=True), "FIN")
+        if self._unsent.size and not self._in_flight and self._timer is None:
             self._progress_at = self._medium.now()
             self._due = self._progress_at + self._rto_s()
             self._arm()  # a probe, in case the window update gets lost
 
     def _send_new(self, segment: Segment, text: str) -> None:
         now = self._medium.now()
-        self._next = segment.end
+        self._send_next = segment.end
         departs = self._emit(segment, text)  # the peer gets this object, so retransmissions send a copy
-        if not self._sent:
+        if not self._in_flight:
             self._progress_at = now
             self._due = departs + self._rto_s()
-        self._sent.append(_SentSegment(segment, self._next, departs))
+        self._in_flight.append(_SentSegment(segment, self._send_next, departs))
         self._arm()
 
-    def _send_again(self) -> None:
+    def _retransmit(self) -> None:
         """Retransmit the oldest unacknowledged segment, unless it is still queued for sending."""
-        sent = self._sent[0]
+        sent = self._in_flight[0]
         if sent.departs <= self._medium.now():
-            sent.again = True
+            sent.was_retransmitted = True
             sent.departs = self._emit(dataclasses.replace(sent.segment), f"{sent.segment} again")
         self._due = sent.departs + self._rto_s()
 
     def _flush_ack(self) -> None:
-        if self._unacked_bytes and not self.gone:
+        if self._bytes_to_acknowledge and not self.gone:
             self._acknowledge()
 
     def _acknowledge(self) -> None:
-        self._emit(Segment(self._next), "")
+        self._emit(Segment(self._send_next), "")
 
     def _emit(self, segment: Segment, text: str) -> float:
         """Send a segment with the current acknowledgement number and window size."""
-        self._unacked_bytes = 0
-        self._advertised_edge = self._new_edge()
-        segment.ack = self._expected
-        segment.window = self._advertised_edge - self._expected
+        self._bytes_to_acknowledge = 0
+        self._advertised_window_end = self._window_end()
+        segment.ack = self._receive_next
+        segment.window = self._advertised_window_end - self._receive_next
         return self._wire.send(segment, text)
 
-    def _new_edge(self) -> int:
-        return self._expected + RECEIVE_BUFFER_BYTES - self._inbox.size
+    def _window_end(self) -> int:
+        return self._receive_next + RECEIVE_BUFFER_BYTES - self._inbox.size
 
     # --------------------------------------------------------------------------------------------- timer
 
@@ -431,7 +433,7 @@ class TcpSocket:
 
     def _on_timeout(self) -> None:
         self._timer = None
-        if not self._sent and not self._unsent.size:
+        if not self._in_flight and not self._unsent.size:
             return
         now = self._medium.now()
         patience_s = CONNECT_PATIENCE_S if self._dials and not self.open else PATIENCE_S
@@ -441,11 +443,11 @@ class TcpSocket:
                 self._terminate(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
                 return
             self._attempts += 1
-            if self._sent:
-                self._recover = self._next
-                self._send_again()
+            if self._in_flight:
+                self._send_next_at_timeout = self._send_next
+                self._retransmit()
             else:
-                departs = self._emit(Segment(self._next, probe=True), "probe")
+                departs = self._emit(Segment(self._send_next, probe=True), "probe")
                 self._due = departs + self._rto_s()
             # Shorten the last wait, so that the backoff does not delay the connection's timeout. The segment that was
             # just sent still gets `_LEAST_RTO_S` to be acknowledged.
@@ -526,14 +528,14 @@ class TcpStack:
 
 
 class _SegmentPath:
-    """Delivers the segments of a TCP connection to the peer. Segments may be lost, but are never reordered."""
+    """Delivers the segments of a TCP connection to the peer. Only bare acknowledgements may be reordered."""
 
     def __init__(self, stack: TcpStack, local: Address, remote: Address) -> None:
         self.medium = stack._medium
         self._stack = stack
         self._local, self._remote = local, remote
         self._target: NetHost | None = None
-        self._arrives = 0.0
+        self._last_arrival = 0.0
         self._label = f"tcp {local[1]}>{remote[1]}"
 
     @property
@@ -549,12 +551,15 @@ class _SegmentPath:
         """Send a segment to the peer, and return the time at which it leaves the host."""
         label = f"{self._label} {text}" if text else ""
         # Bare acknowledgements have no text. They are not traced, and need not wait for earlier segments.
-        not_before = self._arrives if text else 0.0
+        not_before = self._last_arrival if text else 0.0
         size = len(segment.data)
-        parcel = Parcel(self._stack._host, self._remote[0], label, size, not_before, False, segment.rst)
+        is_datagram, is_exempt_from_loss = False, segment.rst
+        parcel = Parcel(
+            self._stack._host, self._remote[0], label, size, not_before, is_datagram, is_exempt_from_loss
+        )
         trip = self.medium.carry(parcel, lambda host: self._deliver(host, segment))
-        if trip.arrives > self._arrives:
-            self._arrives = trip.arrives
+        if trip.arrives > self._last_arrival:
+            self._last_arrival = trip.arrives
         return trip.departs
 
     def forget(self) -> None:

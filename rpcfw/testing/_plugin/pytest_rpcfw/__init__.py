@@ -32,7 +32,7 @@ InMemory: TypeAlias = "Callable[..., AbstractAsyncContextManager[Client]]"
 _SIMULATION, _CLOCK, _MEMORY = "simulation", "virtual_clock", "rpcfw_memory"
 _FIXTURES = (_SIMULATION, _CLOCK, _MEMORY, "rpcfw_registry")
 _MARK = "seeds"
-_played = pytest.StashKey["Simulation"]()
+_SIMULATION_KEY = pytest.StashKey["Simulation"]()
 """The stash key for the test's most recent simulation."""
 
 
@@ -68,8 +68,8 @@ def pytest_collection(session: pytest.Session) -> None:
     declared = any(line.startswith(_MARK) for line in config.getini("markers"))
     # The plugins include conftest modules.
     plugins = [getattr(plugin, "__dict__", {}) for plugin in config.pluginmanager.get_plugins()]
-    # The second condition means that no plugin defines a `simulation` other than this module's fixture.
-    if not declared and all(names.get(_SIMULATION, simulation) is simulation for names in plugins):
+    is_overridden = any(names.get(_SIMULATION, simulation) is not simulation for names in plugins)
+    if not declared and not is_overridden:
         config.addinivalue_line(
             "markers",
             f"{_MARK}(count, first=0): run a test that uses the `{_SIMULATION}` fixture with `count` seeds",
@@ -85,7 +85,7 @@ def _seeds_of(item: pytest.Item) -> Sequence[int]:
     if mark is None:
         return [0]
     try:
-        count, first = _read(*mark.args, **mark.kwargs)
+        count, first = _bind_seeds_marker(*mark.args, **mark.kwargs)
     except TypeError:
         # Invalid arguments get the same error as a count of 0.
         count, first = 0, 0
@@ -99,7 +99,7 @@ def _seeds_of(item: pytest.Item) -> Sequence[int]:
     return range(first, first + count)
 
 
-def _read(count: int, first: int = 0) -> tuple[int, int]:
+def _bind_seeds_marker(count: int, first: int = 0) -> tuple[int, int]:
     """Bind the arguments of the `seeds` marker. Raises `TypeError` if they do not match this signature."""
     return int(count), int(first)
 
@@ -143,7 +143,7 @@ def simulation(request: pytest.FixtureRequest) -> Iterator[Simulation]:
         return
     from rpcfw.testing._simulation import Simulation
 
-    made = item.stash[_played] = Simulation(_seeds_of(item)[0])
+    made = item.stash[_SIMULATION_KEY] = Simulation(_seeds_of(item)[0])
     yield made
     if not made.loop.is_closed():
         made.loop.finish()
@@ -180,7 +180,7 @@ def _reject_dependent_fixtures(item: pytest.Function) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> Generator[None, None, None]:
     """Wrap simulated async tests in sync functions, so that other plugins do not run them on their own event loops."""
-    _take_over(metafunc.definition)
+    _wrap_if_simulated(metafunc.definition)
     return (yield)
 
 
@@ -192,16 +192,16 @@ def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
     made = yield
     for item in made if isinstance(made, list) else [made]:
         if isinstance(item, pytest.Function):
-            _take_over(item)
+            _wrap_if_simulated(item)
     return made
 
 
-def _take_over(item: pytest.Function) -> None:
+def _wrap_if_simulated(item: pytest.Function) -> None:
     """Replace an async test that runs in virtual time with a sync wrapper, so that async plugins skip it."""
     test = item.obj
     if _runs_per_seed(item):
         play = functools.partial(_play_seeds, item, test)
-    elif inspect.iscoroutinefunction(test) and _takes(item, _CLOCK):
+    elif inspect.iscoroutinefunction(test) and _uses_fixture(item, _CLOCK):
         play = functools.partial(_play_in_time, test)
     else:
         return
@@ -216,12 +216,12 @@ def _take_over(item: pytest.Function) -> None:
 
 def _runs_per_seed(item: pytest.Function) -> bool:
     """Return whether the test is run once per seed, with a new simulation each time."""
-    if not _takes(item, _SIMULATION):
+    if not _uses_fixture(item, _SIMULATION):
         return False
     return inspect.iscoroutinefunction(_test_of(item)) or item.get_closest_marker(_MARK) is not None
 
 
-def _takes(item: pytest.Function, name: str) -> bool:
+def _uses_fixture(item: pytest.Function, name: str) -> bool:
     """Return whether the test uses this plugin's fixture with the given name."""
     fixtures = item._fixtureinfo
     if name not in fixtures.argnames or not _is_ours(fixtures.name2fixturedefs.get(name)):
@@ -233,11 +233,14 @@ def _takes(item: pytest.Function, name: str) -> bool:
 
 def _is_ours(definitions: Sequence[Any] | None) -> bool:
     """Return whether a fixture is provided by this plugin and has not been overridden."""
-    return definitions is not None and bool(definitions) and definitions[-1].func.__module__ == __name__
+    if not definitions:
+        return False
+    module: str = definitions[-1].func.__module__  # the last definition overrides the others
+    return module == __name__
 
 
 def _test_of(item: pytest.Function) -> Callable[..., Any]:
-    """Return the original test function, even if `_take_over` has wrapped it."""
+    """Return the original test function, even if `_wrap_if_simulated` has wrapped it."""
     test: Callable[..., Any] = getattr(item.obj, "rpcfw_test", item.obj)
     return test
 
@@ -249,7 +252,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     marked = any(mark.name == _MARK for mark in item.own_markers)
     if not marked or not isinstance(item, pytest.Function) or _runs_per_seed(item):
         return
-    if any(_takes(item, name) for name in _FIXTURES):
+    if any(_uses_fixture(item, name) for name in _FIXTURES):
         pytest.fail(f"a test marked {_MARK!r} must use the fixture {_SIMULATION!r}", pytrace=False)
 
 
@@ -260,7 +263,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run an async test that uses `rpcfw_memory` on a real event loop, unless another plugin runs it."""
     # Other async plugins have already replaced the test with a sync function, or their hooks come first.
     test = pyfuncitem.obj
-    if not (inspect.iscoroutinefunction(test) and _takes(pyfuncitem, _MEMORY)):
+    if not (inspect.iscoroutinefunction(test) and _uses_fixture(pyfuncitem, _MEMORY)):
         return None
     import asyncio
 
@@ -291,7 +294,7 @@ def _play_seeds(item: pytest.Function, test: Callable[..., Any], arguments: Mapp
     from rpcfw.testing._scenario import many_runs
 
     seeds = _seeds_of(item)
-    with many_runs() as tidy:
+    with many_runs() as collect_garbage:
         for number, seed in enumerate(seeds):
             try:
                 _play(item, test, arguments, seed)
@@ -302,9 +305,9 @@ def _play_seeds(item: pytest.Function, test: Callable[..., Any], arguments: Mapp
                     f"seed {seed} failed after {number} passed; to replay it: {_command(item, seed)}"
                 )
                 raise
-            del item.stash[_played]
+            del item.stash[_SIMULATION_KEY]
             if len(seeds) > 1:
-                tidy()
+                collect_garbage()
 
 
 def _play(item: pytest.Function, test: Callable[..., Any], arguments: Mapping[str, Any], seed: int) -> None:
@@ -312,7 +315,7 @@ def _play(item: pytest.Function, test: Callable[..., Any], arguments: Mapping[st
     from rpcfw.testing._simulation import Simulation
 
     with steady_garbage():
-        simulation = item.stash[_played] = Simulation(seed)
+        simulation = item.stash[_SIMULATION_KEY] = Simulation(seed)
         given = {**arguments, _SIMULATION: simulation}
         if inspect.iscoroutinefunction(test):
             simulation.run(lambda _: test(**given))
@@ -339,7 +342,7 @@ def pytest_runtest_makereport(
     if call.excinfo is not None:
         _hide_rpcfw_frames()
     report = yield
-    played = item.stash.get(_played, None)
+    played = item.stash.get(_SIMULATION_KEY, None)
     if call.when == "call" and report.failed and played is not None:
         from rpcfw.testing.timeline import FAILURE_LINES, as_text
 
@@ -349,7 +352,7 @@ def pytest_runtest_makereport(
             text += f"faults:\n{faults}\n\n"
         report.sections.append(("rpcfw simulation", text + as_text(played.trace, last=FAILURE_LINES)))
     if call.when == "teardown" and played is not None:
-        del item.stash[_played]
+        del item.stash[_SIMULATION_KEY]
     return report
 
 
@@ -358,9 +361,9 @@ def _hide_rpcfw_frames() -> None:
     if (errors := sys.modules.get("rpcfw.errors")) is None:
         return
 
-    def is_of_a_call(error: pytest.ExceptionInfo[BaseException]) -> bool:
+    def is_rpc_error(error: pytest.ExceptionInfo[BaseException]) -> bool:
         return isinstance(error.value, (errors.RpcError, errors.ServiceError))
 
     for name, module in list(sys.modules.items()):
         if name.startswith(("rpcfw.", __name__)):
-            vars(module).setdefault("__tracebackhide__", is_of_a_call)
+            vars(module).setdefault("__tracebackhide__", is_rpc_error)
