@@ -141,8 +141,9 @@ class Transactions:
             self._check_reachable(name, servers)
         link = Link(self, () if self._is_in_memory else servers, options, self._local)
         stub: T = link.stub(interface)
-        # Later entries win. The new link always serves `name`, but only serves the base interfaces that have no link.
-        self._links = {**{spec.name: link for spec in specs_of(interface)}, **self._links, name: link}
+        # The new link also serves the base interfaces that have no link yet.
+        fallbacks = {spec.name: link for spec in specs_of(interface)}
+        self._links = {**fallbacks, **self._links, name: link}
         return stub
 
     @_typed_like(serve)
@@ -158,25 +159,24 @@ class Transactions:
         _, with_configuration = configured(Limits(), [*options.pop("middleware", ())])
         middleware = [*with_configuration]
         lifespans = sources_of(options.pop("lifespan", None))
-        # A service with saga steps gets a companion `Branches` service, which receives their follow-ups. `classes` has
-        # the companion classes by service name. `steps` has the entries for `Participant`, and `with_follow_ups` has
-        # the methods of all but the inbox entries. `implemented` has the arguments for `guard_implementation`.
-        classes = {}
+        # A service with saga steps gets a companion `Branches` service, which receives their follow-ups.
+        branches_classes = {}
         steps = {}
-        with_follow_ups = {}
-        implemented = []
+        saga_methods = {}
+        methods_to_guard = []
         for service, spec in services_of(services):
             for method in spec.methods.values():
                 if (step := method.marker(Step)) is not None:
                     entries = self._participant.entries_of(service, method, step)
                     steps.update(entries)
-                    implemented.append((type(service), method.attribute, step))
+                    methods_to_guard.append((type(service), method.attribute, step))
                     if step.kind != "inbox":
-                        classes[spec.name] = branches_of(spec.name)
-                        with_follow_ups.update(dict.fromkeys(entries, method))
+                        branches_classes[spec.name] = branches_of(spec.name)
+                        saga_methods.update(dict.fromkeys(entries, method))
         # `extend_logins` inserts logins for follow-ups into `middleware`. Without any login, no role can be required.
-        role = self._role if extend_logins(middleware, with_follow_ups, [*classes.values()]) else None
-        branches = {name: cls(self._participant, role) for name, cls in classes.items()}
+        has_login = extend_logins(middleware, saga_methods, [*branches_classes.values()])
+        role = self._role if has_login else None
+        branches = {name: cls(self._participant, role) for name, cls in branches_classes.items()}
 
         @contextlib.asynccontextmanager
         async def running() -> AsyncIterator[None]:
@@ -201,8 +201,8 @@ class Transactions:
         # Stubs without a URL reach this server through `_local`. A graceful shutdown calls `on_idle` once only such
         # calls remain, and `pause` then stops the background work from starting more.
         server._local_transport, server._drain.on_idle = self._local, self._instance.pause
-        for each in implemented:
-            guard_implementation(*each)
+        for service_class, attribute, marker in methods_to_guard:
+            guard_implementation(service_class, attribute, marker)
         return server
 
     def saga(
@@ -402,14 +402,14 @@ class Transactions:
         for link in self._links.values():
             await link.client.close()
 
-    async def _act(self, message: Message, place: Destination, timeout_s: float) -> str:
+    async def _act(self, message: Message, destination: Destination, timeout_s: float) -> str:
         """Send a follow-up for the coordinator, through the link of the step's service. See `Link.act`."""
         name = message.method.partition("/")[0]
         if name not in self._links:
             raise RpcError(
                 Code.FAILED_PRECONDITION, f"{name} is unknown; call transactions.stub(...) for it at startup"
             )
-        return await self._links[name].act(message, place, timeout_s)
+        return await self._links[name].act(message, destination, timeout_s)
 
 
 class _DatabaseName:

@@ -55,10 +55,11 @@ class Scheme:
         # A step is logged once its server is chosen, which may happen out of order. Branch IDs sort in call order.
         if isinstance(event, Enlist) and after is not state:
             return replace(after, branches=tuple(sorted(after.branches, key=lambda one: one.name)))
-        if (state.outcome, after.outcome) != ("open", "committed"):
+        has_just_committed = state.outcome == "open" and after.outcome == "committed"
+        if not has_just_committed:
             return after
-        # The transaction has just committed. `note` holds the kind of each step. The kind "step" is already final,
-        # while the other kinds remain pending until they are completed.
+        # `note` holds the kind of each step. A `@step` has already taken effect, but a `@reservation` must still be
+        # confirmed, and an `@after_commit` must still run.
         return replace(
             after, branches=tuple(replace(one, is_pending=one.note != "step") for one in after.branches)
         )
@@ -74,7 +75,7 @@ class Block:
     """An open transaction of this process.
 
     Attributes:
-        owner: The `Transactions` object that started it.
+        application: The `Transactions` object that started it.
         is_closed: Whether it accepts no more calls.
         holds_keys: Whether it has run a step with a chosen idempotency key, so that other sagas may wait for it.
         before_abort: Events that only need to be logged if it aborts.
@@ -82,14 +83,13 @@ class Block:
         expected: The steps and messages that it has created.
     """
 
-    def __init__(self, owner: Any, active: ActiveTransactions, state: SagaState) -> None:
-        self.owner = owner
+    def __init__(self, application: Any, active: ActiveTransactions, state: SagaState) -> None:
+        self.application = application
         self.active = active
         self.id = state.gid
         self.is_retry = state.attempt > 1
         self.branches: set[str] = set()
         self.expected: list[ExpectedCall] = []
-        # The log calls this random ID "owner". It is unrelated to `self.owner`.
         self._attempt_id = state.owner
         self.is_closed = self.holds_keys = False
         self.before_abort: list[Event] = []
@@ -106,7 +106,7 @@ class Block:
 
     def avoid_pool_deadlock(self) -> None:
         """Make sure that a step can get a connection, even if the block has opened a local transaction."""
-        self.owner._participant.avoid_pool_deadlock()
+        self.application._participant.avoid_pool_deadlock()
 
     def post(self, event: Event) -> asyncio.Future[State]:
         """Log an event of this attempt. It has no effect on a later attempt with the same ID."""
@@ -122,7 +122,7 @@ class Block:
 
         for event in self.before_abort:
             self.post(event)
-        written = self.post(Decide(False))
+        written = self.post(Decide(commit=False))
         written.add_done_callback(retry)
         return written
 
@@ -158,7 +158,7 @@ class Block:
 
 @contextlib.asynccontextmanager
 async def run_block(
-    owner: object,
+    application: object,
     active: ActiveTransactions,
     log: SqlLog,
     id: str | None,
@@ -170,7 +170,7 @@ async def run_block(
     outer: Block | None = current_block.get()
     if outer is not None and not outer.is_closed:
         with outer.part():
-            if id not in (None, outer.id) or outer.owner is not owner:
+            if id not in (None, outer.id) or outer.application is not application:
                 raise ValueError(
                     f"an inner block joins {outer.id!r}, so it cannot have another ID or application"
                 )
@@ -187,7 +187,7 @@ async def run_block(
     # Skip the coordinator's read of this ID. It would find nothing, or only the row that `_claim` just wrote.
     log.new.add(state.gid)
     active.post(state.gid, state)  # it is written together with the first step
-    block = Block(owner, active, state)
+    block = Block(application, active, state)
     timeout = asyncio.timeout(timeout_s)
     try:
         with setting(current_block, block):
@@ -266,7 +266,7 @@ async def _wait_for_writes(active: ActiveTransactions, aborted: State) -> None:
     """Wait until this coordinator can no longer retry its last write of an aborted attempt."""
     # Events are written in order, so a repeated abort, which has no effect, finishes after all earlier writes.
     try:
-        await active.post(aborted.gid, Decide(False), aborted.owner)
+        await active.post(aborted.gid, Decide(commit=False), aborted.owner)
     except RpcError as error:
         if error.code is not Code.NOT_FOUND:  # that means that another caller is starting the next attempt
             raise _aborted(aborted.gid, error) from error
@@ -294,7 +294,7 @@ async def _commit(active: ActiveTransactions, log: SqlLog, state: State) -> Outc
                     if active.has_stopped:  # the instance that adopts the transaction decides it
                         found = seen_by(state.owner, await log.read(state.gid))
                     else:
-                        found = await active.post(state.gid, Decide(True), state.owner)
+                        found = await active.post(state.gid, Decide(commit=True), state.owner)
                     if found is not None and found.outcome != "open":
                         return found.outcome
                 await asyncio.sleep(0.1)

@@ -57,14 +57,14 @@ class Branches:
                 Code.PERMISSION_DENIED,
                 f"{call.method.path} requires the role {self._role!r}, which {call.principal.name!r} does not have",
             )
-        database, own = call.metadata.get(DATABASE_KEY), self._participant.database
+        database, own_database = call.metadata.get(DATABASE_KEY), self._participant.database
         # The part of an ID before the dot is shared by a database and its copies. The rest distinguishes them.
-        if database and str(database).partition(".")[0] != own.partition(".")[0]:
+        if database and str(database).partition(".")[0] != own_database.partition(".")[0]:
             return ELSEWHERE
         try:
             reply = await self._participant.act(call, id, branch, step, action)
             # This database is a copy of the one that the step was sent to, so the original may have the record.
-            if reply == ABSENT and database and database != own:
+            if reply == ABSENT and database and database != own_database:
                 return ABSENT_IN_COPY
             # A coordinator of release 0.3.0 sends no database ID, and treats any reply but "" as a failure.
             return "" if database is None and reply in (FOUND, ABSENT) else reply
@@ -94,25 +94,24 @@ def extend_logins(
     is the default for the follow-ups of the others.
     """
     acts = {cls: spec_of(cls).methods["act"] for cls in classes}
-    # `covered` has the classes whose `act` already has a `Login`, and `protected` the paths of the steps with one.
-    covered = {cls for cls, act in acts.items() if [*login.logins_of(middleware, act)]}
-    protected = {path for path, step in steps.items() if [*login.logins_of(middleware, step)]}
-    needs_default = True
+    classes_with_login = {cls for cls, act in acts.items() if [*login.logins_of(middleware, act)]}
+    steps_with_login = {path for path, step in steps.items() if [*login.logins_of(middleware, step)]}
+    is_innermost_login = True
     # Go backwards, so that the innermost middleware comes first, and insertions do not move unvisited items.
     for index, wrap in reversed([*enumerate(middleware)]):
         logins = {path: found for path, step in steps.items() if (found := [*login.logins_of([wrap], step)])}
+        if not logins:
+            continue
+        # A step whose `Login` is in another middleware gets an empty list, so that the default does not apply.
+        by_step = {path: logins.get(path, []) for path in steps_with_login}
         for cls, act in acts.items():
-            # This middleware authenticates some steps but not `act`, so insert the same logins for `act` after it.
-            if logins and not [*login.logins_of([wrap], act)]:
-                # `default` protects the follow-ups of steps without a `Login`. Only the innermost middleware with
-                # logins supplies it (`needs_default`), and only if `act` has no `Login` of its own (`covered`).
-                default = next(iter(logins.values())) if needs_default and cls not in covered else []
-                # A step whose `Login` is in another middleware gets an empty list, so that `default` does not apply.
-                by_step = {path: logins.get(path, []) for path in protected}
-                middleware.insert(index + 1, only_for(cls, _by_step(by_step, default), methods=["act"]))
-        if logins:
-            needs_default = False
-    return bool(covered or protected)
+            if [*login.logins_of([wrap], act)]:  # this middleware already authenticates the follow-ups
+                continue
+            supplies_default = is_innermost_login and cls not in classes_with_login
+            default = next(iter(logins.values())) if supplies_default else []
+            middleware.insert(index + 1, only_for(cls, _by_step(by_step, default), methods=["act"]))
+        is_innermost_login = False
+    return bool(classes_with_login or steps_with_login)
 
 
 def _by_step(logins: Mapping[str, Sequence[Middleware]], default: Sequence[Middleware]) -> Middleware:

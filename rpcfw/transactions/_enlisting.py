@@ -46,12 +46,14 @@ from rpcfw.transactions._participant import ABSENT, FOUND
 from rpcfw.transactions._store import now_ms
 from rpcfw.transactions.coordinator.machine import Enlist, Lock
 
+_UNKNOWN = ""
+"""The `run_status` of a step that may or may not have run."""
 RETURNED = "returned"
-"""The `has_run` of a step whose server has returned a result."""
+"""The `run_status` of a step whose server has returned a result."""
 NEVER = "never"
-"""The `has_run` of a step that no server has accepted."""
+"""The `run_status` of a step that no server has accepted."""
 REPLAYED = "replayed"
-"""The `has_run` of a step that has received the result of another step, and probably has no record."""
+"""The `run_status` of a step that has received the result of another step, and probably has no record."""
 SEVERAL = "several"
 """The `server` of a step whose attempts went to different servers with unknown databases."""
 UNSENT = "unsent"
@@ -75,35 +77,43 @@ class Destination(NamedTuple):
         database: The ID of the database.
         server: The address of the server, SEVERAL or UNSENT.
         trace: The trace that follow-ups continue.
-        has_run: RETURNED, NEVER or REPLAYED.
+        run_status: RETURNED, NEVER or REPLAYED.
     """
 
     database: str = ""
     server: str = ""
     trace: str = ""
-    has_run: str = ""
+    run_status: str = ""
+
+
+class _CachedDatabase(NamedTuple):
+    """The ID of a server's database. An old server reports none, so it is asked again at `recheck_at_ms`."""
+
+    id: str
+    recheck_at_ms: int = 0
 
 
 class _StepCall:
     """One call of a step. All its attempts that may have run went to the same database.
 
     Attributes:
-        attempts: The number of attempts that may have run.
-        send: The handler that sends to the server of the first such attempt.
-        skipped: The servers that a retry has skipped because they have another database.
+        possible_runs: The number of attempts that may have run.
+        first_send: The handler that sends to the server of the first such attempt.
+        other_shards: The servers that a retry has skipped because they have another database.
         has_chosen_key: Whether the application has set an idempotency key.
         probe_error: The latest error from asking a server for the ID of its database.
     """
 
     def __init__(self, block: Block, path: str, kind: str) -> None:
         self.block = block
+        self._kind = kind
         self.event = Enlist(block.new_branch(), path, kind)
-        self.place = Destination(trace=current_trace())
-        self.attempts = 0
+        self.destination = Destination(trace=current_trace())
+        self.possible_runs = 0
         self.is_logged = False
         self._lock = asyncio.Lock()
-        self.send: Any = None
-        self.skipped: set[str] = set()
+        self.first_send: Any = None
+        self.other_shards: set[str] = set()
         self.is_over = self.is_redirected = self.has_chosen_key = self.has_returned = False
         self.probe_error: BaseException | None = None
 
@@ -113,35 +123,37 @@ class _StepCall:
         If the balancer has selected another shard for a retry, the result describes the first attempt's server instead.
         """
         async with self._lock:
-            place = self.place
-            if not self.attempts:
-                place = Destination(database, server, place.trace)
-                self.send = send
-            elif not place.database:
-                # Without the first server's database ID, there is no way to tell whether this server shares it.
-                place = place if server == place.server else place._replace(server=SEVERAL)
-            elif database != place.database:
-                database, send = place.database, self.send
-            if place != self.place or not self.is_logged:
-                self.place = place
+            destination = self.destination
+            if not self.possible_runs:
+                destination = Destination(database, server, destination.trace)
+                self.first_send = send
+            elif not destination.database:
+                # Without the first server's database ID, it is unknown whether this server shares it.
+                if server != destination.server:
+                    destination = destination._replace(server=SEVERAL)
+            elif database != destination.database:
+                database, send = destination.database, self.first_send
+            if destination != self.destination or not self.is_logged:
+                self.destination = destination
                 self.is_logged = False
-                id = self.block.id
                 # `Enlist` adds the step unless it is already logged, and `Lock` stores its destination (see
                 # `Scheme.step`). Both are posted before waiting, so that they share one write.
                 enlisted = self.block.post(self.event)
-                state = await self.block.post(Lock(self.event.branch, tuple(place)))
+                state = await self.block.post(Lock(self.event.branch, tuple(destination)))
                 await enlisted
                 if state.outcome != "open":
-                    raise _aborted(id)
+                    raise _aborted(self.block.id)
                 self.is_logged = True
             if self.is_over:
                 raise _aborted(self.block.id)
-            self.attempts += 1
+            self.possible_runs += 1
         return database, send
 
-    def record(self, has_run: str) -> None:
-        """Set the `has_run` that is logged if the saga aborts."""
-        self.block.before_abort.append(Lock(self.event.branch, tuple(self.place._replace(has_run=has_run))))
+    def log_on_abort(self, run_status: str) -> None:
+        """Set the `run_status` that is logged if the saga aborts."""
+        self.block.before_abort.append(
+            Lock(self.event.branch, tuple(self.destination._replace(run_status=run_status)))
+        )
 
     def fail(self, error: BaseException, *, may_be_diverted: bool) -> None:
         """Prevent further attempts. If none is known to have reached a server, record that for the undo.
@@ -149,24 +161,25 @@ class _StepCall:
         `may_be_diverted` means that a custom middleware may have sent the step through another client.
         """
         self.is_over = True
-        # A redirect does not count in `attempts`, but the step may have run at its target.
-        if self.attempts or self.is_redirected:
+        # A redirect does not count in `possible_runs`, but the step may have run at its target.
+        if self.possible_runs or self.is_redirected:
             return
         # A failed probe, or an error such as a middleware's ValueError, suggests that the step never left this process.
         # A cancellation, which is not an `Exception`, may have interrupted a request.
         is_local = error is self.probe_error or (
             isinstance(error, Exception) and not isinstance(error, _LOST)
         )
-        self.place = Destination(server=UNSENT if is_local else "", trace=self.place.trace)
-        # With NEVER, no undo is sent, and `server` is ignored. But if a custom middleware may have sent the step
-        # through another client, the undo must search the servers. UNSENT then makes one server's confirmation
-        # sufficient, even if other servers are down (`_link.py`).
-        may_have_run = may_be_diverted and getattr(error, "executed", None) is not False
-        self.record("" if may_have_run else NEVER)
+        self.destination = Destination(server=UNSENT if is_local else "", trace=self.destination.trace)
+        if may_be_diverted and getattr(error, "executed", None) is not False:
+            # The undo must search the servers. With UNSENT, one server's confirmation is enough, even if others are
+            # down (`_link.py`).
+            self.log_on_abort(_UNKNOWN)
+        else:
+            self.log_on_abort(NEVER)  # no undo is sent
 
     async def run(self, handler: Handler, call: Call) -> Any:
         """Send the step. If `IdempotencyCache` replays a step of an aborted saga, send it again with another key."""
-        aborted = set[str]()
+        aborted_branches = set[str]()
         while True:
             reply: dict[str, str | bytes] = {}
             try:
@@ -185,23 +198,23 @@ class _StepCall:
                         "keep Outcome.response in a custom IdempotencyStore, and reply_metadata in middleware"
                     )
                 return result
-            # The cache has replayed the result of another step, so this step has no record. `_send_step` has recorded
-            # RETURNED, with which an undo would not accept a missing record. Reset `has_run` to unknown, because this
+            # The cache has replayed the result of another step, so this step has no record. `_send_step` has set
+            # RETURNED, with which an undo would not accept a missing record. NEVER would be wrong too, because this
             # loop may still send the step again.
-            self.record("")
+            self.log_on_abort(_UNKNOWN)
             if await self._is_committed(id, branch, call):
                 break
             # If the same aborted step is replayed twice, a later middleware has overwritten the new key. If the call
             # has no key here, a later middleware has added one. Either way, replacing the key would have no effect.
-            if branch in aborted or KEY not in call.metadata:
+            if branch in aborted_branches or KEY not in call.metadata:
                 raise self._conflict(id, "which has been aborted; use another key")
-            aborted.add(branch)
+            aborted_branches.add(branch)
             # Every saga that is given this aborted step derives the same new key, so the step still runs only once.
             call = call.with_metadata({KEY: f"after {branch}"})
-        # `note` holds the `Step.kind`. The kind "step" only has a follow-up call after an abort: its undo. Other kinds
-        # also have one after a commit. `record` only covers aborts, so log now that the record may be missing.
-        if self.event.note != "step":
-            event = Lock(self.event.branch, tuple(self.place._replace(has_run=REPLAYED)))
+        # A reservation or an `after_commit` step also has a follow-up after a commit, which would get stuck on the
+        # missing record. `log_on_abort` does not cover that case, so log the replay now.
+        if self._kind != "step":
+            event = Lock(self.event.branch, tuple(self.destination._replace(run_status=REPLAYED)))
             await self.block.post(event)
         return result
 
@@ -213,7 +226,7 @@ class _StepCall:
             # A step of this attempt commits or aborts with it, but those of earlier attempts have been undone.
             is_from_earlier_attempt = block.is_retry and branch not in block.branches
             return not is_from_earlier_attempt
-        while status := await block.owner.status(id):
+        while status := await block.application.status(id):
             if not (found := [step for step in status.steps if step.name == branch]):
                 if status.attempt > 1:  # it ran in an earlier attempt
                     return False
@@ -247,13 +260,12 @@ class _StepCall:
 class Enlisting:
     """The outermost middleware of a stub. The client also calls `send_to_node` for each attempt."""
 
-    def __init__(self, owner: object, middleware: Sequence[Any]) -> None:
-        self._owner = owner
+    def __init__(self, application: object, middleware: Sequence[Any]) -> None:
+        self._application = application
         # Custom middleware may send a step through another client, which skips `send_to_node`.
         self._may_divert = not all(map(is_built_in, middleware))
         self._calls: dict[object, _StepCall] = {}
-        # The ID of each server's database, and the time until which that entry is valid.
-        self._databases: dict[str, tuple[str, float]] = {}
+        self._databases: dict[str, _CachedDatabase] = {}  # by address
         self._probing = weakref.WeakValueDictionary[str, asyncio.Lock]()
 
     def __call__(self, handler: Handler) -> Handler:
@@ -270,30 +282,30 @@ class Enlisting:
                 call = call if id is None else call.with_metadata({TRANSACTION_KEY: id})
                 called = delivery_calls.get()
                 return await (handler(call) if called is None else _deliver(call, handler, called))
-            if block is None or block.is_closed or block.owner is not self._owner:
+            if block is None or block.is_closed or block.application is not self._application:
                 problem = (
                     f"{path} must be called inside `async with transactions.saga()`, and not by another step"
                 )
                 raise RpcError(Code.FAILED_PRECONDITION, problem, executed=False)
             with block.part():
                 block.avoid_pool_deadlock()
-                own = _StepCall(block, path, step.kind)
-                key = f"{step.kind} {own.event.branch}"
-                self._calls[key] = own
+                step_call = _StepCall(block, path, step.kind)
+                key = f"{step.kind} {step_call.event.branch}"
+                self._calls[key] = step_call
                 # `send_to_node` may never see this step, so log it now, without a destination.
                 if self._may_divert:
-                    block.post(own.event)
+                    block.post(step_call.event)
                 try:
-                    result = await own.run(
+                    result = await step_call.run(
                         handler, call.with_metadata({TRANSACTION_KEY: block.id, STEP_KEY: key})
                     )
                 except BaseException as error:
-                    own.fail(error, may_be_diverted=self._may_divert)
+                    step_call.fail(error, may_be_diverted=self._may_divert)
                     raise
                 finally:
                     del self._calls[key]
-                if not own.attempts:  # a middleware has replied, or has used another client
-                    await own.begin_attempt("", "")
+                if not step_call.possible_runs:  # a middleware has replied, or has used another client
+                    await step_call.begin_attempt("", "")
                 return result
 
         return enlisted
@@ -306,22 +318,24 @@ class Enlisting:
             return _recorded(send, call, outcomes)
         return send(call) if step is None or step.kind == "inbox" else self._send_step(send, address, call)
 
-    async def _send_step(self, send: Handler, address: str, call: Call, *, may_repeat: bool = True) -> Any:
+    async def _send_step(self, send: Handler, address: str, call: Call, *, may_retry: bool = True) -> Any:
         metadata = call.metadata
         # The step's call has already ended. A late attempt, such as one from `Failback`, must not be sent.
-        if (own := self._calls.get(metadata.get(STEP_KEY))) is None:
+        if (step_call := self._calls.get(metadata.get(STEP_KEY))) is None:
             raise _aborted(metadata.get(TRANSACTION_KEY))
         # Random keys are bytes. A string is the application's own key, or its replacement after an aborted step.
-        own.has_chosen_key = isinstance(metadata.get(KEY), str)  # a middleware may have added it
-        database, _ = self._databases.get(address, ("", 0))
+        step_call.has_chosen_key = isinstance(metadata.get(KEY), str)  # a middleware may have added it
+        cached = self._databases.get(address)
+        database = cached.id if cached else ""
         if not database:
             try:
                 database = await self._probe(send, address, call)
             except BaseException as error:
-                own.probe_error = error
+                step_call.probe_error = error
                 raise
-        database, target = await own.begin_attempt(database, address, send)
-        if target is not send and (route := call.route) is not None:
+        database, target = await step_call.begin_attempt(database, address, send)
+        is_other_shard = target is not send
+        if is_other_shard and (route := call.route) is not None:
             if route.every:
                 problem = (
                     f"{call.method.path} cannot be broadcast to several databases; call it once for each"
@@ -330,9 +344,9 @@ class Enlisting:
             # This server has another database. `Unsent` makes the cluster select again, preferring addresses that are
             # not in `tried`. The cluster adds each address before sending, so if this one is missing, selecting again
             # would not avoid it. In that case, or if this server was already skipped, use the step's first server.
-            if address in route.tried and address not in own.skipped:
-                own.skipped.add(address)
-                own.attempts -= 1
+            if address in route.tried and address not in step_call.other_shards:
+                step_call.other_shards.add(address)
+                step_call.possible_runs -= 1
                 raise Unsent(Code.UNAVAILABLE, "the server has another database", executed=False)
         try:
             result = await target(call.with_metadata({DATABASE_KEY: database}))
@@ -346,15 +360,15 @@ class Enlisting:
             )
             # In these cases the step did not run on this server, so the attempt does not tie it to this database.
             if has_moved or is_unsent or isinstance(error, Redirect):
-                own.attempts -= 1
-            own.is_redirected |= isinstance(error, Redirect)
+                step_call.possible_runs -= 1
+            step_call.is_redirected |= isinstance(error, Redirect)
             if has_moved:
                 self._databases.pop(address, None)
-            if not (has_moved and may_repeat):
+            if not (has_moved and may_retry):
                 raise
-            return await self._send_step(send, address, call, may_repeat=False)
-        own.record(RETURNED)
-        own.has_returned = True
+            return await self._send_step(send, address, call, may_retry=False)
+        step_call.log_on_abort(RETURNED)
+        step_call.has_returned = True
         # `_database_at` caches "" for an old server, but caches nothing if the request was rejected.
         if not database and address not in self._databases:
             warn_once(
@@ -377,25 +391,27 @@ class Enlisting:
 
     async def _database_at(self, send: Handler, address: str, call: Call) -> str:
         """Return the ID of a server's database, or "" if the server does not report one."""
-        database, until = self._databases.get(address, ("", 0))
-        # An ID never expires, but an old server's "" does. An unknown address counts as expired.
-        if until != math.inf and until <= now_ms():
-            method = spec_of(branches_of(call.method.service)).methods["database"]
-            try:
-                # Reuse the step's deadline and credentials, but not its reply metadata or traffic counters.
-                database = await send(
-                    replace(call, method=method, arguments=(), reply_metadata=None, traffic=None)
-                )
-            except RpcError as error:
-                if error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED):
-                    raise
-                # UNIMPLEMENTED means an old server, which is cached below. A rejection, such as for an expired token,
-                # may only apply to this call, so it is not cached.
-                if error.code is not Code.UNIMPLEMENTED:
-                    return ""
-            if len(self._databases) >= _MAX_SERVERS:
-                self._databases.clear()
-            self._databases[address] = database, math.inf if database else now_ms(_RECHECK_S)
+        cached = self._databases.get(address)
+        if cached and (cached.id or now_ms() < cached.recheck_at_ms):
+            return cached.id
+        method = spec_of(branches_of(call.method.service)).methods["database"]
+        try:
+            # Reuse the step's deadline and credentials, but not its reply metadata or traffic counters.
+            database: str = await send(
+                replace(call, method=method, arguments=(), reply_metadata=None, traffic=None)
+            )
+        except RpcError as error:
+            if error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED):
+                raise
+            if error.code is not Code.UNIMPLEMENTED:
+                # A rejection, such as for an expired token, may only apply to this call, so it is not cached.
+                return ""
+            database = ""  # an old server
+        if len(self._databases) >= _MAX_SERVERS:
+            self._databases.clear()
+        self._databases[address] = (
+            _CachedDatabase(database) if database else _CachedDatabase("", now_ms(_RECHECK_S))
+        )
         return database
 
 
@@ -429,7 +445,7 @@ def _aborted(id: object) -> RpcError:
     return RpcError(Code.ABORTED, f"the transaction {id!r} has been aborted", executed=False)
 
 
-async def _deliver(call: Call, handler: Handler, acknowledged: set[str]) -> Any:
+async def _deliver(call: Call, handler: Handler, called_paths: set[str]) -> Any:
     """Make a call from a sink, with the ID of the message."""
     path = call.method.path
     if call.method.oneway:
@@ -440,13 +456,13 @@ async def _deliver(call: Call, handler: Handler, acknowledged: set[str]) -> Any:
     # The sink has chosen its own message ID.
     if MESSAGE_KEY in call.metadata:
         return await handler(call)
-    if path in acknowledged and is_inbox:
+    if path in called_paths and is_inbox:
         raise RuntimeError(
             f"{path} would skip a second call for a message; give each call its own {MESSAGE_KEY!r}"
         )
-    acknowledged.add(path)
+    called_paths.add(path)
     try:
         return await handler(call.with_metadata({MESSAGE_KEY: current().id}))
     except BaseException:
-        acknowledged.discard(path)
+        called_paths.discard(path)
         raise

@@ -155,15 +155,7 @@ class Instance:
             await self._start()
         # The term ends before the lease does, to allow for clocks that differ.
         until = now_ms(0.8 * self._lease_s)
-        term = relay.term
-        # If this instance cannot read a message, hand the relay over: another one may have a newer type or route. The
-        # wait doubles each time, in case no instance can read it.
-        hands_over = False
-        wait_s = _TERM_S * 2 ** min(self._handovers, 4)
-        if term and term.has_unreadable and self.log.has_peers and term.since < now_ms(-wait_s):
-            self._handovers += 1
-            # The lease is only renewed afterwards, so this wait must be much shorter than the lease.
-            hands_over = await relay.end_term(self._lease_s / 5)
+        hands_over = await self._prepare_handover()
         try:
             if await self.log.renew(hands_over=hands_over):
                 relay.extend(until)
@@ -172,6 +164,22 @@ class Instance:
         except Superseded:
             relay.term = None
             self.active.give_up()
+
+    async def _prepare_handover(self) -> bool:
+        """End the term if a message is unreadable here, and return whether to hand the relay to another instance.
+
+        That instance may have a newer type or route.
+        """
+        term = self._relay.term
+        if not (term and term.has_unreadable and self.log.has_peers):
+            return False
+        # The minimum doubles with each handover, in case no instance can read the message.
+        min_term_s = _TERM_S * 2 ** min(self._handovers, 4)
+        if term.since >= now_ms(-min_term_s):
+            return False
+        self._handovers += 1
+        # The lease is only renewed afterwards, so this wait must be much shorter than the lease.
+        return await self._relay.end_term(self._lease_s / 5)
 
     async def _adopt(self) -> None:
         active, log = self.active, self.log
@@ -184,7 +192,7 @@ class Instance:
                 # Reload after an error too, because the adoption may have committed without a reply.
                 active.reload()
             for id in adopted:  # the block of an open transaction can no longer commit it
-                active.post(id, Decide(False))
+                active.post(id, Decide(commit=False))
         requests = [] if active.has_stopped else await log.take_requests()
         for id, event in requests:
             await active.post(id, event)

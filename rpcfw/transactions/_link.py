@@ -36,6 +36,8 @@ from rpcfw.transactions._store import now_ms
 from rpcfw.transactions.coordinator.machine import Message
 from rpcfw.transport import Transport
 
+_OLD_SERVER_OK = ""
+"""The reply with which a server of release 0.3.0 accepts a follow-up."""
 _MAX_CONCURRENT_ACTIONS = 64
 _REGISTRATION_S = 20.0
 """How long to wait for more servers to register before assuming that every shard has been asked."""
@@ -45,11 +47,11 @@ class Link:
     """The caller behind a stub. It replaces its client when the application starts again."""
 
     def __init__(
-        self, owner: object, servers: Sequence[Any], options: dict[str, Any], local: Transport
+        self, application: object, servers: Sequence[Any], options: dict[str, Any], local: Transport
     ) -> None:
         options = {**options, "middleware": [*(options.get("middleware") or ())]}
         self.servers = servers
-        self._owner = owner
+        self._application = application
         self._options = options
         self._local = local
         self._connect(is_local=not servers)
@@ -69,7 +71,7 @@ class Link:
     def _connect(self, *, is_local: bool) -> None:
         options = {**self._options}
         middleware = options["middleware"]
-        options["middleware"] = [Enlisting(self._owner, middleware), *middleware]
+        options["middleware"] = [Enlisting(self._application, middleware), *middleware]
         if is_local:
             # `Transactions` starts in the server's lifespan, before the server listens, so early calls must wait.
             options.update(transports={"mem": self._local}, cluster=None, wait_for_ready=True)
@@ -80,9 +82,9 @@ class Link:
         self._is_local = is_local
         self._limits: dict[str, asyncio.Semaphore] = {}
         # When each step without a known database began to wait for more servers, by branch ID.
-        self._unconfirmed: dict[str, int] = {}
+        self._unconfirmed_since: dict[str, int] = {}
         # The time of each server's latest failure, by address.
-        self._failing: dict[str, int] = {}
+        self._failed_at: dict[str, int] = {}
 
     def handler(self, call: Call) -> Awaitable[Any]:
         """Make a call with the current client."""
@@ -109,51 +111,58 @@ class Link:
         if is_replicated_service(spec_of(interface)):
             return stub
         base = stub_class(interface)
-        longer = {}
+        slow_methods = {}
         for method in (method for spec in specs_of(interface) for method in spec.methods.values()):
             step = method.marker(Step)
+            if step is None:
+                continue
             # Comparing by identity distinguishes the default from an explicit timeout with the same value.
-            has_limit = step is not None and (step.external or step.timeout_s is not STEP_TIMEOUT_S)
-            # The extra second lets the step reach its own limit first. With 0, the stub keeps its default timeout.
-            timeout_s = min(step.timeout_s + 1, MAX_TIMEOUT_S) if step and has_limit else 0
+            has_explicit_timeout = step.timeout_s is not STEP_TIMEOUT_S
+            if not (step.external or has_explicit_timeout):
+                continue
+            # The extra second lets the step reach its own limit first.
+            timeout_s = min(step.timeout_s + 1, MAX_TIMEOUT_S)
             if timeout_s > DEFAULT_TIMEOUT_S and "timeout_s" not in self._options:
-                longer[method.attribute] = _with_default_timeout(getattr(base, method.attribute), timeout_s)
-        return type(base.__name__, (base,), {"__doc__": base.__doc__, **longer})(self)
+                slow_methods[method.attribute] = _with_default_timeout(
+                    getattr(base, method.attribute), timeout_s
+                )
+        return type(base.__name__, (base,), {"__doc__": base.__doc__, **slow_methods})(self)
 
-    async def act(self, message: Message, place: Destination, timeout_s: float) -> str:
+    async def act(self, message: Message, destination: Destination, timeout_s: float) -> str:
         """Run a follow-up. Return "" on success, or the reason why it cannot succeed. Raises RpcError."""
-        if place.has_run == NEVER:
+        if destination.run_status == NEVER:
             return ""
         # Each method and database has its own limit, so that a slow one does not delay the others.
         async with self._limits.setdefault(
-            message.method + place.database, asyncio.Semaphore(_MAX_CONCURRENT_ACTIONS)
+            message.method + destination.database, asyncio.Semaphore(_MAX_CONCURRENT_ACTIONS)
         ):
-            with in_trace(place.trace):
-                return await self._search(message, place, timeout_s)
+            with in_trace(destination.trace):
+                return await self._search(message, destination, timeout_s)
 
-    async def _search(self, message: Message, place: Destination, timeout_s: float) -> str:
+    async def _search(self, message: Message, destination: Destination, timeout_s: float) -> str:
         """Ask one server after another, until one has the record of the step or proves that it did not run."""
         # The entry is only put back if this search is unconfirmed too, so any other result restarts the wait.
-        waits_since = self._unconfirmed.pop(message.branch, now_ms())
-        branches = branches_of(message.method.partition("/")[0])
+        waits_since = self._unconfirmed_since.pop(message.branch, now_ms())
+        service = message.method.partition("/")[0]
+        branches = branches_of(service)
         stub = with_options(
-            self.client.stub(branches), timeout_s=timeout_s, metadata={DATABASE_KEY: place.database}
+            self.client.stub(branches), timeout_s=timeout_s, metadata={DATABASE_KEY: destination.database}
         )
         arguments = message.gid, message.branch, message.method, message.action
         # This `Call` is never sent. It only lets the client's routers select servers.
         may_be_up, preferred = await self.client._servers(Call(spec_of(branches).methods["act"], arguments))
-        preferred.add(place.server)
-        excluded = await self.client._excluded(message.method.partition("/")[0])
-        self._failing = {address: at for address, at in self._failing.items() if address in may_be_up}
-        evidence = _Evidence(place, message.action)
-        for address in self._search_order([*may_be_up], place.server, preferred, excluded):
+        preferred.add(destination.server)
+        excluded = await self.client._excluded(service)
+        self._failed_at = {address: at for address, at in self._failed_at.items() if address in may_be_up}
+        evidence = _Evidence(destination, message.action)
+        for address in self._search_order([*may_be_up], destination.server, preferred, excluded):
             try:
                 if not may_be_up[address]:
                     raise RpcError(Code.UNAVAILABLE, f"{address} cannot be reached")
                 act = with_options(stub, route=ExactRoute(pinned=address)).act
                 reply = await reply_of(act, *arguments)
             except RpcError as error:
-                self._failing[address] = now_ms()
+                self._failed_at[address] = now_ms()
                 # ABORTED means that the follow-up itself has failed, which ends the search if no server is excluded.
                 # Otherwise, the step's method may only exist on an excluded server, such as a canary. Excluded servers
                 # are asked last, so the search continues until an excluded server fails too.
@@ -161,7 +170,7 @@ class Link:
                     raise
                 evidence.errors.append(error)
                 continue
-            self._failing.pop(address, None)
+            self._failed_at.pop(address, None)
             if evidence.add_reply(address, reply, is_only_server=self.client._cluster is None):
                 return ""
         if aborted := [each for each in evidence.errors if each.code is Code.ABORTED]:
@@ -169,7 +178,7 @@ class Link:
         if evidence.is_confirmed():
             return ""
         reason = evidence.unconfirmed_outcome()
-        if not reason and not place.database:
+        if not reason and not destination.database:
             self._allow_for_unlisted_shards(message, waits_since)
         return reason
 
@@ -186,7 +195,7 @@ class Link:
         """
 
         def rank(address: str) -> tuple[bool, bool, int, bool]:
-            failed_at = self._failing.get(address, 0)
+            failed_at = self._failed_at.get(address, 0)
             return address in excluded, address not in preferred, failed_at, address != original
 
         return sorted(new_rng().sample(addresses, len(addresses)), key=rank)
@@ -199,7 +208,7 @@ class Link:
             return
         # Keep retrying if the wait began less than `_REGISTRATION_S` seconds ago.
         if now_ms(-_REGISTRATION_S) < waits_since:
-            self._unconfirmed[message.branch] = waits_since
+            self._unconfirmed_since[message.branch] = waits_since
             raise RpcError(
                 Code.UNAVAILABLE, "no server has confirmed the step; waiting for others to register"
             )
@@ -212,67 +221,74 @@ class Link:
 class _Evidence:
     """The servers' replies to one follow-up, and the conclusions that they allow."""
 
-    def __init__(self, place: Destination, action: str) -> None:
+    def __init__(self, destination: Destination, action: str) -> None:
         self.errors: list[RpcError] = []
         self._replies: set[str] = set()
-        self._place = place
+        self._destination = destination
         self._action = action
 
     def add_reply(self, address: str, reply: str, *, is_only_server: bool) -> bool:
         """Record a server's reply. Return whether the follow-up is done, so that no other server needs to be asked."""
-        place = self._place
+        destination = self._destination
         # A replayed step did not run, so its record is expected to be missing.
-        if place.has_run == REPLAYED and reply in (NO_RECORD, ABSENT):
+        if destination.run_status == REPLAYED and reply in (NO_RECORD, ABSENT):
             return True
-        if reply == ABSENT_IN_COPY and (address == place.server or is_only_server):
+        if reply == ABSENT_IN_COPY and (address == destination.server or is_only_server):
             reply = ABSENT  # the copy has replaced its original
         self._replies.add(reply)
         if reply == FOUND:
             # Unless the step went to a single known server, another shard may have run it too.
-            return place.server not in ("", SEVERAL)
-        # An empty `has_run` means that it is unknown whether the step ran. ABSENT then proves that it did not, provided
-        # that the server could compare its database with the step's.
-        never_ran = reply == ABSENT and bool(place.database) and not place.has_run
-        # An old server accepts any undo with "", so that only counts if it comes from the step's own server.
-        # COMPLETE only succeeds if the record exists, so its "" counts from any server.
-        return (reply == "" or never_ran) and (address == place.server or self._action == COMPLETE)
+            return destination.server not in ("", SEVERAL)
+        # An empty `run_status` means that it is unknown whether the step ran. ABSENT then proves that it did not,
+        # provided that the server could compare its database with the step's.
+        never_ran = reply == ABSENT and bool(destination.database) and not destination.run_status
+        # An old server accepts any undo, so that only counts if it comes from the step's own server.
+        # COMPLETE only succeeds if the record exists, so it counts from any server.
+        return (reply == _OLD_SERVER_OK or never_ran) and (
+            address == destination.server or self._action == COMPLETE
+        )
 
     def is_confirmed(self) -> bool:
         """Return whether the replies of all servers together show that the follow-up is done."""
-        may_have_missed_a_shard = self.errors and self._place.server == SEVERAL
+        may_have_missed_a_shard = self.errors and self._destination.server == SEVERAL
         if FOUND in self._replies and not may_have_missed_a_shard:
             return True
         # The step probably never left this process, so one accepted undo is enough, even if other servers are down.
-        return self._place.server == UNSENT and ("" in self._replies or ABSENT in self._replies)
+        return self._destination.server == UNSENT and (
+            _OLD_SERVER_OK in self._replies or ABSENT in self._replies
+        )
 
     def unconfirmed_outcome(self) -> str:
         """Return "" if nothing is left to do, or why the follow-up cannot succeed. Raises RpcError for a retry."""
-        place = self._place
+        destination = self._destination
         replies = self._replies
-        # Unlike in `add_reply`, this includes steps whose database is unknown. For those steps, ABSENT only counts
-        # further below, once every server has replied without an error.
-        never_ran = ABSENT in replies and not place.has_run
-        if place.database and never_ran:
+        may_never_have_run = ABSENT in replies and not destination.run_status
+        # A server with another database would have replied ELSEWHERE, so the errors of other servers do not matter.
+        if destination.database and may_never_have_run:
             return ""
         if self.errors:
             # The caller retries the follow-up, and doubles its timeout after DEADLINE_EXCEEDED. Prefer that error, so
             # that a slow server gets more time even if another server has failed differently.
             raise max(self.errors, key=lambda error: error.code is Code.DEADLINE_EXCEEDED)
         # Any other reply is the text of a permanent failure. `min` makes the choice among several deterministic.
-        if reasons := replies - {"", ABSENT, ABSENT_IN_COPY, ELSEWHERE}:
+        if reasons := replies - {_OLD_SERVER_OK, ABSENT, ABSENT_IN_COPY, ELSEWHERE}:
             return min(reasons)
-        if not place.database:
-            # The reply "" is from an old server that accepted the undo. The result "" means success.
-            if "" in replies or never_ran:
+        if not destination.database:
+            # The step could be in any database, so these replies only count now that no server has failed.
+            if _OLD_SERVER_OK in replies or may_never_have_run:
                 return ""
-        elif ABSENT in replies:
+        elif ABSENT in replies:  # the step has returned a result, but its record is gone
             return NO_RECORD
         elif ABSENT_IN_COPY in replies:
-            problem = f"only a copy of the step's database has replied; if you renamed it, serve it at {place.server}"
+            problem = (
+                "only a copy of the step's database has replied; if you renamed it, "
+                f"serve it at {destination.server}"
+            )
             raise RpcError(Code.UNAVAILABLE, problem)
         raise RpcError(
             Code.UNAVAILABLE,
-            f"no server has the database that the step used at {place.server}; start one, with this version of rpcfw",
+            f"no server has the database that the step used at {destination.server}; "
+            "start one, with this version of rpcfw",
         )
 
 

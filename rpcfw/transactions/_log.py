@@ -32,6 +32,10 @@ from rpcfw.transactions.coordinator.active import Superseded
 from rpcfw.transactions.coordinator.machine import Abandon, Branch, Event, Outcome, Resume, State
 
 _PRUNED_AT_ONCE = 1000
+# The prefixes of instance IDs. Release 0.3.0 uses "0-" and "1-", and relays the outbox from the instance with the
+# lowest ID. The added "00" sorts first, so an instance of 0.3.0 stops relaying when a newer one joins.
+_WITH_ROUTES, _WITHOUT_ROUTES = "0-00", "1-00"
+_WITH_ROUTES_IN_ANY_RELEASE = "0-"
 _KEY = "id, application"
 _MINE = "FROM rpcfw_transactions WHERE delete_at IS NULL AND instance = :instance"
 
@@ -117,12 +121,10 @@ class SqlLog:
         self._store = pools.other
         self._lease_s = lease_s
         self._keep_s = keep_s
-        # An instance's ID starts with "0-00" if it has outbox routes, and otherwise with "1-00". Release 0.3.0 omits
-        # the "00", and relays the outbox from the instance with the lowest ID. Newer IDs sort first, so an instance of
-        # 0.3.0 stops relaying when a newer one joins.
-        self._own = {"application": application, "instance": f"{int(not has_routes)}-00{new_id()}"}
+        prefix = _WITH_ROUTES if has_routes else _WITHOUT_ROUTES
+        self._identity = {"application": application, "instance": prefix + new_id()}
         # The ID of a special row in `rpcfw_instances`. Its column `application` names the instance that is the relay.
-        self._relay = f"relay-{hashlib.sha256(application.encode()).hexdigest()}"
+        self._relay_row_id = f"relay-{hashlib.sha256(application.encode()).hexdigest()}"
         self._is_registered = self.has_peers = False
 
     async def start(self) -> tuple[None, list[State]]:
@@ -132,8 +134,8 @@ class SqlLog:
         """
         if not self._is_registered:
             row = {
-                "id": self._own["instance"],
-                "application": self._own["application"],
+                "id": self._identity["instance"],
+                "application": self._identity["application"],
                 "expires_at": self._expiry(),
             }
             await execute(self._store, insert(self._store, "rpcfw_instances", row), **row)
@@ -142,7 +144,8 @@ class SqlLog:
         async def read(connection: Connection) -> list[State]:
             await self._renew(connection)  # this also waits for an earlier write whose outcome is unknown
             return [
-                _decode(*row) for row in await connection.fetch(f"SELECT format, state {_MINE}", self._own)
+                _decode(*row)
+                for row in await connection.fetch(f"SELECT format, state {_MINE}", self._identity)
             ]
 
         return None, await transact(self._pools.log, read)
@@ -185,25 +188,27 @@ class SqlLog:
         return await self.read(state.gid) == state  # the update may have succeeded without a reply
 
     async def read(self, gid: str) -> SagaState | None:
-        """Return the state of a transaction, or None."""
+        """Return the state of a transaction, or None. The first read of an ID in `new` skips the query."""
         if gid in self.new:
             self.new.remove(gid)
             return None
         query = "SELECT format, state FROM rpcfw_transactions WHERE id = :id AND application = :application"
-        return next((_decode(*row) for row in await fetch(self._store, query, id=gid, **self._own)), None)
+        return next(
+            (_decode(*row) for row in await fetch(self._store, query, id=gid, **self._identity)), None
+        )
 
     async def report(self, id: str, error: str) -> None:
         """Store the error of an action that will be retried."""
         update = "UPDATE rpcfw_transactions SET error = :error WHERE id = :id AND instance = :instance"
-        await execute(self._store, f"{update} AND delete_at IS NULL", error=error, id=id, **self._own)
+        await execute(self._store, f"{update} AND delete_at IS NULL", error=error, id=id, **self._identity)
 
     async def renew(self, *, hands_over: bool = False) -> bool:
         """Renew the lease, and return whether this instance relays the outbox. Raises Superseded.
 
         The relay keeps its role until its lease is deleted, or until it hands it over to another instance.
         """
-        own = self._own["instance"]
-        row = {"id": self._relay, "application": "", "expires_at": 0}
+        own = self._identity["instance"]
+        relay_row = {"id": self._relay_row_id, "application": "", "expires_at": 0}
 
         async def renew(connection: Connection) -> bool:
             await self._renew(connection)
@@ -211,56 +216,59 @@ class SqlLog:
                 "SELECT id, application FROM rpcfw_instances WHERE application = :application OR id = :relay"
             )
             rows: dict[str, str] = {
-                row[0]: row[1] for row in await connection.fetch(query, {"relay": self._relay, **self._own})
+                row[0]: row[1]
+                for row in await connection.fetch(query, {"relay": self._relay_row_id, **self._identity})
             }
-            if (holder := rows.pop(self._relay, None)) is None:
-                await connection.execute(insert(self._store, "rpcfw_instances", row), row)
-            # Prefer instances with routes: `min(rows)[0]` is "0" if there are any, and otherwise "1". The "-00"
-            # excludes instances of release 0.3.0. `__init__` describes the IDs.
-            candidates = sorted(id for id in rows if id.startswith(f"{min(rows)[0]}-00"))
+            if (holder := rows.pop(self._relay_row_id, None)) is None:
+                await connection.execute(insert(self._store, "rpcfw_instances", relay_row), relay_row)
+            any_has_routes = any(id.startswith(_WITH_ROUTES_IN_ANY_RELEASE) for id in rows)
+            prefix = _WITH_ROUTES if any_has_routes else _WITHOUT_ROUTES
+            candidates = sorted(id for id in rows if id.startswith(prefix))
             self.has_peers = len(candidates) > 1
             if own not in candidates:
                 return False
-            if holder in candidates and not (hands_over and holder == own):
-                return holder == own
-            # IDs sort by start time. A relay hands over if it cannot read a message, and the newest instance is the
-            # most likely to have the right code. If that one fails too, a random choice gives the others a turn.
-            newest = candidates[-1]
-            if holder != own:  # the role is vacant
+            if holder not in candidates:  # the role is vacant
                 heir = own
-            elif own != newest:
-                heir = newest
+            elif holder == own and hands_over:
+                # IDs sort by start time. A relay hands over if it cannot read a message, and the newest instance is
+                # the most likely to have the right code. If that one fails too, a random choice gives others a turn.
+                newest = candidates[-1]
+                heir = newest if own != newest else new_rng().choice(candidates)
             else:
-                heir = new_rng().choice(candidates)
+                return holder == own
             update = "UPDATE rpcfw_instances SET application = :heir WHERE id = :id AND application = :holder"
-            return (
-                bool(await connection.execute(update, {**row, "heir": heir, "holder": holder or ""}))
-                and heir == own
+            updated_rows = await connection.execute(
+                update, {**relay_row, "heir": heir, "holder": holder or ""}
             )
+            return bool(updated_rows) and heir == own
 
         return await transact(self._pools.lease, renew)
 
     async def has_older_release(self) -> bool:
         """Return whether an instance of release 0.3.0 may be relaying the outbox."""
         query = "SELECT id FROM rpcfw_instances WHERE application = :application AND expires_at > :now"
-        ids = [id for (id,) in await fetch(self._store, query, now=now_ms(), **self._own)]
-        return any(id.startswith("0-") and not id.startswith("0-00") for id in ids)
+        ids = [id for (id,) in await fetch(self._store, query, now=now_ms(), **self._identity)]
+        return any(
+            id.startswith(_WITH_ROUTES_IN_ANY_RELEASE) and not id.startswith(_WITH_ROUTES) for id in ids
+        )
 
     async def release(self) -> None:
         """Give up the lease, so that another instance can take over immediately."""
-        await execute(self._store, "DELETE FROM rpcfw_instances WHERE id = :instance", **self._own)
+        await execute(self._store, "DELETE FROM rpcfw_instances WHERE id = :instance", **self._identity)
 
     async def orphans(self) -> list[str]:
         """Delete the expired leases, and return the instances that have unfinished transactions but no lease."""
         expired = (
             "FROM rpcfw_instances WHERE application = :application AND expires_at < :now AND id <> :instance"
         )
-        for (id,) in await fetch(self._store, f"SELECT id {expired}", now=now_ms(), **self._own):
+        for (id,) in await fetch(self._store, f"SELECT id {expired}", now=now_ms(), **self._identity):
             # Repeat the condition, because the lease may have been renewed since the query.
-            await execute(self._store, f"DELETE {expired} AND id = :id", id=id, now=now_ms(), **self._own)
+            await execute(
+                self._store, f"DELETE {expired} AND id = :id", id=id, now=now_ms(), **self._identity
+            )
         query = """SELECT DISTINCT instance FROM rpcfw_transactions WHERE delete_at IS NULL
             AND application = :application AND instance NOT IN (SELECT id FROM rpcfw_instances)"""
-        return [instance for (instance,) in await fetch(self._store, query, **self._own)]
+        return [instance for (instance,) in await fetch(self._store, query, **self._identity)]
 
     async def adopt(self, orphan: str) -> list[str]:
         """Take over the unfinished transactions of an instance without a lease, and return their IDs."""
@@ -279,7 +287,7 @@ class SqlLog:
             return [
                 id
                 for id in ids
-                if await connection.execute(update, {"id": id, "orphan": orphan, **self._own})
+                if await connection.execute(update, {"id": id, "orphan": orphan, **self._identity})
             ]
 
         return await transact(self._store, adopt)
@@ -287,11 +295,13 @@ class SqlLog:
     async def take_requests(self) -> list[tuple[str, Event]]:
         """Return and clear the requests of operators."""
         requests = await fetch(
-            self._store, f"SELECT id, request {_MINE} AND request IS NOT NULL", **self._own
+            self._store, f"SELECT id, request {_MINE} AND request IS NOT NULL", **self._identity
         )
         for id, text in requests:
             clear = "UPDATE rpcfw_transactions SET request = NULL WHERE id = :id AND instance = :instance"
-            await execute(self._store, f"{clear} AND request = :request", id=id, request=text, **self._own)
+            await execute(
+                self._store, f"{clear} AND request = :request", id=id, request=text, **self._identity
+            )
         return [(id, msgspec.json.decode(text, type=Resume | Abandon)) for id, text in requests]
 
     async def prune(self, keep_s: float) -> bool:
@@ -312,7 +322,7 @@ class SqlLog:
 
     async def _renew(self, connection: Connection) -> None:
         update = "UPDATE rpcfw_instances SET expires_at = :expires_at WHERE id = :instance"
-        if not await connection.execute(update, {"expires_at": self._expiry(), **self._own}):
+        if not await connection.execute(update, {"expires_at": self._expiry(), **self._identity}):
             raise Superseded
 
     def _expiry(self) -> int:
@@ -321,7 +331,7 @@ class SqlLog:
     def _row(self, state: State) -> dict[str, Any]:
         return {
             "id": state.gid,
-            **self._own,
+            **self._identity,
             "format": FORMAT,
             "state": msgspec.json.encode(state).decode(),
             "error": "; ".join(f"{step.method}: {step.trouble}" for step in state.branches if step.trouble),

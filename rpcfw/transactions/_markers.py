@@ -144,20 +144,17 @@ def _guarded(function: Callable[..., Any], step: Step) -> Callable[..., Any]:
 
     @functools.wraps(function)
     async def guarded(*arguments: Any, **keywords: Any) -> Any:
-        # A step may call another step directly to share code, because both are undone together. In two cases, nothing
-        # would undo this step:
-        # - The caller is an ordinary method, which has no context.
-        # - This step is external, and the caller is a database step, whose rollback cannot reverse outside effects.
-        #   A caller with a `step_key` is exempt, because it is a follow-up, which is never undone.
+        # A step may call another step directly to share code, because both are undone together.
         context = current_context.get()
-        escapes_undo = context is None or (
-            step.external and not context.step_key and current_connection.get() is not None
-        )
-        # Inside a `saga()` block, reject every direct call. Elsewhere, reject the two cases above only while this
-        # server handles a call from a saga, and never for an inbox method, which has no undo.
-        if current_block.get() is not None or (
-            escapes_undo and step.kind != "inbox" and callers_transaction()
-        ):
+        if step.kind == "inbox":  # it has no undo
+            escapes_undo = False
+        elif context is None:  # the caller is an ordinary method, which is not undone
+            escapes_undo = True
+        else:
+            # A database rollback cannot reverse external effects. Follow-ups have a `step_key`, and are never undone.
+            escapes_undo = step.external and not context.step_key and current_connection.get() is not None
+        is_in_saga_block = current_block.get() is not None
+        if is_in_saga_block or (escapes_undo and callers_transaction()):
             raise RuntimeError(
                 f"{function.__qualname__} was called directly, so it would not be part of the transaction; call "
                 "it through transactions.stub(...)"
@@ -194,9 +191,8 @@ class _Guards(dict[str, Step]):
 
 def _follow(name: str, step: Callable[..., Any]) -> Callable[[F], F]:
     """Return the decorator for a follow-up of a step. `name` is "compensate", "confirm" or "cancel"."""
-    # `_guarded` has stored the `Step` marker on the function, and its kind determines the valid follow-ups. A function
-    # that is not a step gets the kind "", which allows none.
-    if name not in FOLLOW_UPS.get(getattr(getattr(step, _STEP, None), "kind", ""), ()):
+    marker = getattr(step, _STEP, None)
+    if marker is None or name not in FOLLOW_UPS.get(marker.kind, ()):
         kind = next(kind for kind, names in FOLLOW_UPS.items() if name in names)
         raise InterfaceError(
             f"@{name}(...) expects a method with @{kind}(), got {getattr(step, '__qualname__', step)!r}"

@@ -74,6 +74,7 @@ def follow_ups_of(
 
 def _check_step(service: object, method: MethodSpec, step: Step, *, is_fake: bool) -> None:
     function = getattr(service, method.attribute)
+    may_omit_session = step.external or is_fake or hasattr(function, "mock_calls")
     problem = ""
     check_async(function)
     if method.kind is not CallKind.UNARY or method.oneway or codec_of(method).has_references:
@@ -82,7 +83,7 @@ def _check_step(service: object, method: MethodSpec, step: Step, *, is_fake: boo
         problem = "" if method.result is type(None) else "runs later, so it must return None"
     elif step.external and _uses_session(function, method):
         problem = "is external, so it has no session; move the database changes to a separate step"
-    elif not (step.external or is_fake or hasattr(function, "mock_calls") or _uses_session(function, method)):
+    elif not may_omit_session and not _uses_session(function, method):
         problem = "must make its changes through `session: AsyncSession = rpcfw.Depends(tx.session)`"
         problem += "" if step.kind == "inbox" else "; if they are outside the store, pass external=True"
     if problem:

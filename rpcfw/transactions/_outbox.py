@@ -77,8 +77,8 @@ class Route:
     def name(self) -> str:
         """The name of the sink in all processes, or "" if it has none."""
         # Names with "<lambda>" or "<locals>" do not identify one function.
-        name = getattr(self.sink, "__qualname__", "<")
-        return "" if "<" in name else f"{self.sink.__module__}.{name}"
+        name = getattr(self.sink, "__qualname__", None)
+        return "" if name is None or "<" in name else f"{self.sink.__module__}.{name}"
 
 
 class Notes(msgspec.Struct):

@@ -57,14 +57,10 @@ _logger = get_logger("rpcfw.transactions")
 
 
 class _Lane(NamedTuple):
-    """The messages of a topic whose `due_at` is at least `min_due_at`.
-
-    `due_at` is 0 for a new message, and a timestamp for a postponed one. A `min_due_at` of 0 therefore selects all
-    messages, and 1 selects only the postponed ones.
-    """
+    """All messages of a topic, or only its postponed ones. `due_at` is 0 until a message is postponed."""
 
     topic: str
-    min_due_at: int
+    only_postponed: bool
 
 
 class _Row(NamedTuple):
@@ -77,7 +73,7 @@ class _Row(NamedTuple):
     sent_at: int
     due_at: int
     error: str
-    state: str | None
+    notes_state: str | None  # None if the message has no row of `Notes`
     notes: bytes | None
 
 
@@ -89,6 +85,23 @@ class _Term:
     until: int = 0
     # Whether a message could not be read. `_instance.py` then hands the relay to a peer, which may have newer code.
     has_unreadable: bool = False
+
+
+@dataclasses.dataclass(slots=True)
+class _SearchLimit:
+    """Limits the time spent on searches. A search is a query that skips lanes, so it may scan their whole backlog."""
+
+    spent_s: float = 0.0
+    rests_until: float = 0.0
+
+    def is_resting(self) -> bool:
+        return asyncio.get_running_loop().time() < self.rests_until
+
+    def start_rest(self) -> None:
+        """Rest four times as long as the latest searches took. A rest that is in progress is not extended."""
+        if self.spent_s and not self.is_resting():
+            self.rests_until = asyncio.get_running_loop().time() + min(4 * self.spent_s, _MAX_REST_S)
+        self.spent_s = 0.0
 
 
 class Relay:
@@ -109,7 +122,7 @@ class Relay:
         # For each key in progress: its current message, and the time from which it counts as slow and must be hidden.
         self._sending: dict[str, tuple[_Row, int]] = {}
         # The deliveries that are not stored yet, each with its error, or "" if it succeeded.
-        self._results: list[tuple[_Row, Notes, str]] = []
+        self._unsaved_results: list[tuple[_Row, Notes, str]] = []
 
     async def end_term(self, timeout_s: float) -> bool:
         """Start no more sinks, and hide the keys of the running ones. Return False if that could not be stored."""
@@ -144,62 +157,52 @@ class Relay:
         """Deliver messages until cancelled."""
         backoff = Backoff(2 * _MIN_POLL_S, _MAX_POLL_S)
         now = asyncio.get_running_loop().time
-        # Each iteration reads a batch, starts its deliveries, and adds its largest lane to `skipped`. After a full
-        # batch, the loop may read again at once. Otherwise, it waits, and then only skips the lanes still in `turns`.
         turns: dict[_Lane, asyncio.Task[Any]] = {}
-        skipped: set[_Lane] = set()
-        # A search is a query that skips lanes. It may scan their whole backlog, so the time spent on searches
-        # (`search_s`) determines when the next one may start (`search_at`).
-        search_at = search_s = 0.0
+        lanes_to_skip: set[_Lane] = set()
+        searches = _SearchLimit()
         async with asyncio.TaskGroup() as tasks:
             while True:
                 self._wake.clear()
                 start = now()
                 term = self.term
-                groups = dict[str, list[_Row]]()
-                lanes = Counter[_Lane]()
-                try:
-                    groups, lanes = await self._next_batch(skipped)
-                except Exception as error:
-                    counting_repeats(_logger, self._outbox.application, error).error(
-                        "the outbox cannot be read: %s", describe(error)
-                    )
-                    await asyncio.sleep(1.0)
-                if skipped:
-                    search_s += now() - start
-                if lanes:
-                    [(lane, _)] = lanes.most_common(1)
-                    skipped.add(lane)
-                    if groups:
-                        self._sending.update(
-                            (key, (rows[0], now_ms(_TURN_S))) for key, rows in groups.items()
-                        )
-                        batch = [tasks.create_task(self._deliver(rows, term)) for rows in groups.values()]
-                        # If the turn times out, its deliveries continue in the background.
-                        turns[lane] = tasks.create_task(asyncio.wait(batch, timeout=_TURN_S))
-                # After a full batch, other lanes may have messages behind it. Search for them now, unless it is too
-                # early for another search.
-                if lanes.total() == _BATCH and now() >= search_at:
+                rows_by_key, lane_sizes = await self._next_batch(lanes_to_skip)
+                if lanes_to_skip:
+                    searches.spent_s += now() - start
+                if lane_sizes:
+                    [(largest_lane, _)] = lane_sizes.most_common(1)
+                    lanes_to_skip.add(largest_lane)
+                    if rows_by_key:
+                        turns[largest_lane] = self._start_turn(tasks, rows_by_key, term)
+                # After a full batch, other lanes may have messages behind it, so search for them without waiting.
+                if lane_sizes.total() == _BATCH and not searches.is_resting():
                     continue
-                if search_s and now() >= search_at:
-                    # Resting four times as long limits searches to a fifth of the time, unless they are very slow.
-                    search_at = now() + min(4 * search_s, _MAX_REST_S)
-                search_s = 0.0
+                searches.start_rest()
                 if turns:
                     await asyncio.wait(
                         turns.values(), timeout=_MAX_POLL_S / 2, return_when=asyncio.FIRST_COMPLETED
                     )
                     backoff.reset()
                 else:
-                    # A backlog of hidden messages makes even an empty query slow. Rest for as long as it took.
-                    scan_s = min(now() - start, _MAX_REST_S)
-                    await asyncio.sleep(max(_MIN_POLL_S, scan_s))
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(backoff.next_s()):
-                            await self._wake.wait()
-                        backoff.reset()
+                    await self._wait_for_messages(backoff, query_s=now() - start)
                 turns = {lane: turn for lane, turn in turns.items() if not turn.done()}
-                skipped = {*turns}
+                lanes_to_skip = {*turns}
+
+    def _start_turn(
+        self, tasks: asyncio.TaskGroup, rows_by_key: dict[str, list[_Row]], term: _Term | None
+    ) -> asyncio.Task[Any]:
+        """Start delivering a batch, and return a task that ends with the turn. Slow deliveries continue after that."""
+        self._sending.update((key, (rows[0], now_ms(_TURN_S))) for key, rows in rows_by_key.items())
+        deliveries = [tasks.create_task(self._deliver(rows, term)) for rows in rows_by_key.values()]
+        return tasks.create_task(asyncio.wait(deliveries, timeout=_TURN_S))
+
+    async def _wait_for_messages(self, backoff: Backoff, *, query_s: float) -> None:
+        """Wait until this process sends a message, a term starts, or it is time to poll again."""
+        # A backlog of hidden messages makes even an empty query slow. Rest for as long as it took.
+        await asyncio.sleep(max(_MIN_POLL_S, min(query_s, _MAX_REST_S)))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(backoff.next_s()):
+                await self._wake.wait()
+            backoff.reset()
 
     async def record(self) -> None:
         """Store the results so far, and hide the keys with slow sinks from the next queries."""
@@ -209,7 +212,7 @@ class Relay:
             await self._record(_TURN_S if self.term else _TIMEOUT_S)
 
     async def _record(self, hidden_s: float) -> None:
-        results = self._results[:]
+        results = self._unsaved_results[:]
         this = "WHERE number = :number AND id = :id"
         delivered = [row for row, _, error in results if not error]
         postponed = [
@@ -222,8 +225,9 @@ class Relay:
                 {"number": row.number, "id": row.id, "due_at": now_ms(pause_s), "error": _storable(error)}
                 for row, pause_s, error in postponed
             ],
-            # A message only has a `state` if it has a row of notes.
-            "DELETE FROM rpcfw_steps WHERE id = :id": [{"id": row.id} for row in delivered if row.state],
+            "DELETE FROM rpcfw_steps WHERE id = :id": [
+                {"id": row.id} for row in delivered if row.notes_state
+            ],
         }
         # A slow key is only hidden for a limited time, so schedule the next write before that time ends.
         for key, (row, slow_at) in self._sending.items():
@@ -241,35 +245,54 @@ class Relay:
 
         if delivered or postponed:
             await transact(self._store, record)
-            del self._results[: len(results)]
+            del self._unsaved_results[: len(results)]
 
-    async def _next_batch(self, skipped: Collection[_Lane]) -> tuple[dict[str, list[_Row]], Counter[_Lane]]:
-        """Return the oldest due messages by key, and their number in each lane."""
+    async def _next_batch(
+        self, lanes_to_skip: Collection[_Lane]
+    ) -> tuple[dict[str, list[_Row]], Counter[_Lane]]:
+        """Return the result of `_read_batch`. If that fails, log the error, wait, and return an empty batch."""
+        try:
+            return await self._read_batch(lanes_to_skip)
+        except Exception as error:
+            counting_repeats(_logger, self._outbox.application, error).error(
+                "the outbox cannot be read: %s", describe(error)
+            )
+            await asyncio.sleep(1.0)
+            return {}, Counter()
+
+    async def _read_batch(
+        self, lanes_to_skip: Collection[_Lane]
+    ) -> tuple[dict[str, list[_Row]], Counter[_Lane]]:
+        """Return the oldest due messages that can start, by key, and the number of rows read from each lane."""
         # Copy the keys before `record`. A delivery that finishes later still has its row when the query runs, and would
         # otherwise start again.
-        busy = {*self._sending}
+        busy_keys = {*self._sending}
         await self.record()
-        groups = dict[str, list[_Row]]()
-        lanes = Counter[_Lane]()
+        rows_by_key = dict[str, list[_Row]]()
+        lane_sizes = Counter[_Lane]()
         if not self._may_deliver(self.term):
-            return groups, lanes
-        values = {f"topic{at}": topic for at, (topic, _) in enumerate(skipped)}
+            return rows_by_key, lane_sizes
+        values = {f"topic{at}": lane.topic for at, lane in enumerate(lanes_to_skip)}
         values["application"] = self._outbox.application
-        skips = " OR ".join(f"topic = :topic{at} AND due_at >= {due}" for at, (_, due) in enumerate(skipped))
+        skips = " OR ".join(
+            f"topic = :topic{at} AND due_at >= {1 if lane.only_postponed else 0}"
+            for at, lane in enumerate(lanes_to_skip)
+        )
         query = _DUE.format(skips=skips or "1 = 0", limit=_BATCH)
         for row in map(_Row._make, await fetch(self._store, query, now=now_ms(), **values)):
-            group = groups.setdefault(row.key, [])
+            group = rows_by_key.setdefault(row.key, [])
             group.append(row)
             # A message counts for the lane of its key's first message. Postponed messages have their own lane, so that
             # retries do not use up the turn of the topic's new messages.
-            lanes[_Lane(group[0].topic, min(group[0].due_at, 1))] += 1
-        if skipped and groups:  # a skipped message also delays the rest of its key
-            names, keys = listed(groups)
+            lane_sizes[_Lane(group[0].topic, group[0].due_at > 0)] += 1
+        if lanes_to_skip and rows_by_key:  # a skipped message also delays the rest of its key
+            names, keys = listed(rows_by_key)
             query = f"""SELECT message_key, MIN(number) FROM rpcfw_outbox
                 WHERE application = :application AND message_key IN ({names}) AND ({skips}) GROUP BY message_key"""
-            for key, head in await fetch(self._store, query, **values, **keys):
-                groups[key] = [row for row in groups[key] if row.number < head]
-        return {key: group for key, group in groups.items() if group and key not in busy}, lanes
+            for key, first_skipped in await fetch(self._store, query, **values, **keys):
+                rows_by_key[key] = [row for row in rows_by_key[key] if row.number < first_skipped]
+        ready = {key: group for key, group in rows_by_key.items() if group and key not in busy_keys}
+        return ready, lane_sizes
 
     def _may_deliver(self, term: _Term | None) -> bool:
         return term is not None and term is self.term and now_ms() < term.until and not self.is_paused
@@ -292,7 +315,9 @@ class Relay:
                         for name, sink, message in await self._calls_for(row):
                             # If this process was suspended, another relay may have delivered later messages by now.
                             if not self._may_deliver(term):
-                                self._results.append((row, notes, row.error or "the relay has changed"))
+                                self._unsaved_results.append(
+                                    (row, notes, row.error or "the relay has changed")
+                                )
                                 return
                             if name not in notes.delivered:
                                 before = {*called}
@@ -302,7 +327,7 @@ class Relay:
                             # that call the same inbox method.
                             called.update(notes.delivered[name])
                 crash_point("message is delivered")
-                self._results.append((row, notes, ""))
+                self._unsaved_results.append((row, notes, ""))
         except (Exception, asyncio.CancelledError) as error:  # a sink may await a task that was cancelled
             # A shutdown ends the term before it cancels this task. During the term, the cancellation must come from the
             # sink, and is an ordinary failure.
@@ -311,7 +336,7 @@ class Relay:
             counting_repeats(_logger, row.topic, error).warning(
                 "the message %s of %r will be retried: %s", row.id, row.topic, describe(error)
             )
-            self._results.append((row, notes, describe(error)))
+            self._unsaved_results.append((row, notes, describe(error)))
         finally:
             del self._sending[key]
 
@@ -333,7 +358,7 @@ class Relay:
             versions = [await self._version_of(route) for route in routes]
             # A field is only lost if none of the routes' types has it.
             unknown = set.intersection(*[await each.unknown_fields(body, row.sent_at) for each in versions])
-            if unknown and row.state != MAY_DROP:
+            if unknown and row.notes_state != MAY_DROP:
                 raise ValueError(
                     f"the topic's type lacks the fields {sorted(unknown)}; deploy a version that has them, or run "
                     f"`rpcfw transactions outbox retry {row.id} --drop-unknown-fields`"

@@ -32,7 +32,8 @@ def check_sender(call: Call, id: str, sender: dict[str, str], role: str) -> None
     caller = call.principal
     # Only compare the issuers if both are known. An identity that `OnBehalf` has forwarded has none.
     issuers = {sender["issuer"], str(caller.claims.get("iss", ""))} - {""}
-    if role not in caller.roles and (caller.name != sender["sender"] or len(issuers) > 1):
+    is_same_sender = caller.name == sender["sender"] and len(issuers) <= 1
+    if not is_same_sender and role not in caller.roles:
         raise RpcError(
             Code.ALREADY_EXISTS,
             f"{call.method.path}: another caller has used the message ID {id!r:.100}; send a unique ID, or give the "

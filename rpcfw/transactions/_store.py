@@ -99,33 +99,33 @@ class Reserved:
         # Only `SqlAlchemyStore` can create a separate pool. With a custom store, the connections are shared after all.
         # `_reserve` takes an idle timeout, which frees the locks of a silent connection before the lease expires.
         self._store: Store = getattr(store, "_reserve", lambda _: store)(max(lease_s / 2, 1.0))
-        # A first attempt gets at least `_first_timeout_s`. If recent transactions were slow (`_recent_s`), its timeout
-        # grows up to `_max_first_s`.
-        self._first_timeout_s = min(max(lease_s / 3, 1.0), 3.0)
-        self._recent_s = 0.0
+        # The timeout of a first attempt follows the duration of recent transactions, within these bounds.
+        self._min_first_s = min(max(lease_s / 3, 1.0), 3.0)
         self._max_first_s = min(lease_s / 2, 10.0)
-        self._turn = asyncio.Semaphore(connections)
+        self._recent_peak_s = 0.0
+        self._free_connections = asyncio.Semaphore(connections)
         self._tasks = set[asyncio.Task[Any]]()
 
     async def transact(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Run an idempotent function in a transaction. Retry it with more time if the database does not reply."""
         if self.dialect == "sqlite":  # it has no network, and its locks have their own timeouts
             return await transact(self._store, work)
-        timeout_s = first_s = max(self._first_timeout_s, min(1.5 * self._recent_s, self._max_first_s))
+        timeout_s = first_s = max(self._min_first_s, min(1.5 * self._recent_peak_s, self._max_first_s))
         now = asyncio.get_running_loop().time
 
         async def attempt() -> T:
-            # Only a retry has a longer timeout. The abandoned attempt may still hold locks, which `end_stalled` frees.
-            if timeout_s > first_s:
+            is_retry = timeout_s > first_s
+            # The abandoned attempt may still hold locks, which `end_stalled` frees.
+            if is_retry:
                 if self._store is not self._shared:  # the other open connections may be silent too
                     await self._store._close_idle()  # type: ignore[attr-defined]
                 await end_stalled(self._store)
             start = now()
             result = await transact(self._store, work)
-            self._recent_s = max(now() - start, 0.9 * self._recent_s)
+            self._recent_peak_s = max(now() - start, 0.9 * self._recent_peak_s)
             return result
 
-        async with time_limit(), self._turn:
+        async with time_limit(), self._free_connections:
             while True:
                 self._tasks.add(task := asyncio.create_task(attempt()))
                 task.add_done_callback(self._tasks.discard)
@@ -274,8 +274,11 @@ def check_name(value: object, what: str) -> None:
     """Raise ValueError unless every database stores a value unchanged in a key column."""
     # MariaDB ignores trailing spaces in comparisons, so "a" and "a " would be the same key.
     if not (
-        isinstance(value, str) and 0 < len(value) <= MAX_NAME_CHARS and value.isprintable()
-    ) or value.endswith(" "):
+        isinstance(value, str)
+        and 0 < len(value) <= MAX_NAME_CHARS
+        and value.isprintable()
+        and not value.endswith(" ")
+    ):
         raise ValueError(
             f"{what} must be a string of 1 to {MAX_NAME_CHARS} printable characters without a trailing space, "
             f"got {value!r:.80}"

@@ -40,12 +40,12 @@ class _Loss(NamedTuple):
     Attributes:
         keys: All keys of the stored object.
         dropped: The keys that would be lost.
-        is_added: Whether this type's serializers write all the dropped keys, although with other values.
+        is_from_serializer: Whether this type's serializers write all the dropped keys, although with other values.
     """
 
     keys: frozenset[str]
     dropped: set[str]
-    is_added: bool
+    is_from_serializer: bool
 
 
 class _Starts(NamedTuple):
@@ -101,13 +101,13 @@ class TypeVersion:
             group.update(Counter(map(frozenset, msgpack.decode(fields))) - self._classes)
         predates_all = sent_at < min(starts.values(), default=own).first
         unknown: set[str] = set()
-        for keys, dropped, is_added in losses:
+        for keys, dropped, is_from_serializer in losses:
             # Keys may be dropped if a serializer added them, or if the message comes from an earlier version. If the
             # object also fits a class of a later version, the message must wait for that version anyway.
-            is_expected = is_added or predates_all or any(keys <= each for each in earlier)
+            is_expected = is_from_serializer or predates_all or any(keys <= each for each in earlier)
             if any(keys <= each for each in later) or not is_expected:
                 unknown |= dropped
-            elif not is_added:
+            elif not is_from_serializer:
                 warn_once(f"messages of {self._topic.name!r} lose the removed fields {sorted(dropped)}")
         return unknown
 
@@ -122,74 +122,93 @@ class TypeVersion:
         """Return the objects that would lose fields."""
         plan = plan_of(self._topic.type, reveal=True, stored=True, names_members=False)
         message = plan.decode_stored(body)
-        kept = joined(plan.encode(message))
-        if kept == body:
+        reencoded = joined(plan.encode(message))
+        if reencoded == body:
             return []
-        shown = kept
+        serialized = reencoded
         # Release 0.3.0 stored the output of serializers, which may add keys.
         with contextlib.suppress(Exception):
-            shown = joined(plan_of(self._topic.type, reveal=True, names_members=False).encode(message))
+            serialized = joined(plan_of(self._topic.type, reveal=True, names_members=False).encode(message))
         trees = (
-            unpackb(each, strict_map_key=False, object_pairs_hook=_mapping) for each in (body, kept, shown)
+            unpackb(each, strict_map_key=False, object_pairs_hook=_mapping)
+            for each in (body, reencoded, serialized)
         )
         return [*self._dropped(*trees)]
 
-    def _dropped(self, sent: Any, kept: Any, shown: Any) -> Iterator[_Loss]:
+    def _dropped(self, stored: Any, reencoded: Any, serialized: Any) -> Iterator[_Loss]:
         """Return the losses in one part of a message, by comparing three forms of it.
 
         Args:
-            sent: The part as it is stored.
-            kept: The part after this type has decoded it and encoded it again.
-            shown: Like `kept`, but encoded with the type's serializers.
+            stored: The part as it is stored.
+            reencoded: The part after this type has decoded it and encoded it again.
+            serialized: Like `reencoded`, but encoded with the type's serializers.
         """
-        if isinstance(sent, str | bytes) and sent != kept:
+        if isinstance(stored, str | bytes) and stored != reencoded:
             with contextlib.suppress(ValueError, TypeError):  # it may be a `pydantic.Json` field
-                sent, kept = json.loads(sent), json.loads(kept)  # replace both or neither
-        if type(sent) is list and type(kept) is list:
-            return self._dropped_in_list(sent, kept, shown if type(shown) is list else [])
-        if type(sent) is dict and type(kept) is dict:
-            return self._dropped_in_map(sent, kept, shown if type(shown) is dict else {}, samples=[])
+                stored, reencoded = json.loads(stored), json.loads(reencoded)  # replace both or neither
+        if type(stored) is list and type(reencoded) is list:
+            return self._dropped_in_list(stored, reencoded, serialized if type(serialized) is list else [])
+        if type(stored) is dict and type(reencoded) is dict:
+            return self._dropped_in_map(
+                stored, reencoded, serialized if type(serialized) is dict else {}, samples=[]
+            )
         return iter(())
 
-    def _dropped_in_list(self, sent: list[Any], kept: list[Any], shown: list[Any]) -> Iterator[_Loss]:
+    def _dropped_in_list(
+        self, stored: list[Any], reencoded: list[Any], serialized: list[Any]
+    ) -> Iterator[_Loss]:
         """Compare lists as maps from positions to items, because a class may be encoded as a list of its fields."""
-        # If no class is encoded as a list of this length, `kept` is an ordinary collection. It may be shorter because a
+        # If no class is encoded as a list of this length, this is an ordinary collection. It may have shrunk because a
         # set has merged equal items. No field is lost in that case, so ignore the extra positions.
-        if len(sent) != len(kept) and frozenset(_positions(len(kept))) not in self._classes:
-            sent = sent[: len(kept)]
-        kept_items = _by_position(kept)
+        if len(stored) != len(reencoded) and frozenset(_positions(len(reencoded))) not in self._classes:
+            stored = stored[: len(reencoded)]
+        reencoded_items = _by_position(reencoded)
         samples: dict[frozenset[str], str] = {}
         if self._has_sets:
-            samples = {frozenset(item): at for at, item in kept_items.items() if type(item) is dict}
-        return self._dropped_in_map(_by_position(sent), kept_items, _by_position(shown), [*samples.values()])
+            samples = {frozenset(item): at for at, item in reencoded_items.items() if type(item) is dict}
+        return self._dropped_in_map(
+            _by_position(stored), reencoded_items, _by_position(serialized), [*samples.values()]
+        )
 
     def _dropped_in_map(
-        self, sent: dict[Any, Any], kept: dict[Any, Any], shown: dict[Any, Any], samples: list[str]
+        self,
+        stored: dict[Any, Any],
+        reencoded: dict[Any, Any],
+        serialized: dict[Any, Any],
+        samples: list[str],
     ) -> Iterator[_Loss]:
         """Yield the losses of a map and of its values.
 
-        A set can reorder its items, so `[cat, dog]` in `sent` may be `[dog, cat]` in `kept`. Comparing by position
-        would then report the cat's fields as lost. If the map may stand for a set, `samples` has the position in `kept`
-        of one item for each distinct set of keys, and `_partner` selects the best match to compare with.
+        A set can reorder its items, so `[cat, dog]` in `stored` may be `[dog, cat]` in `reencoded`. Comparing by
+        position would then report the cat's fields as lost. If the map may represent a set, `samples` has the position
+        in `reencoded` of one item for each distinct set of keys, and `_best_match` selects the one to compare with.
         """
         # A key is not lost if this type's serializers recreate it with the same value, as for a computed field. If they
-        # write another value, such as the current time, the key counts as dropped, but qualifies for `is_added`.
-        dropped = {key for key in sent.keys() - kept.keys() if (key, sent[key]) not in shown.items()}
+        # write another value, such as the current time, the key counts as dropped, with `is_from_serializer` set.
+        dropped = {
+            key for key in stored.keys() - reencoded.keys() if (key, stored[key]) not in serialized.items()
+        }
         # It is only a loss if the map could be one of this type's classes, and that class lacks a dropped key.
-        if dropped and any(kept.keys() <= keys and dropped - keys for keys in self._classes):
-            yield _Loss(frozenset(sent), {*map(str, dropped)}, is_added=dropped <= shown.keys())
+        if dropped and any(reencoded.keys() <= keys and dropped - keys for keys in self._classes):
+            yield _Loss(
+                frozenset(stored), {*map(str, dropped)}, is_from_serializer=dropped <= serialized.keys()
+            )
         # With one sample, all items have the same keys, so their order does not matter. With more samples than the type
         # has classes, the items are probably plain dicts. In both cases, compare by position.
         mixes_classes = 1 < len(samples) <= len(self._classes)
-        for key in sent.keys() & kept.keys():
+        for key in stored.keys() & reencoded.keys():
             at = key
-            if mixes_classes and type(sent[key]) is type(kept[key]) is dict:
-                at = _partner(sent[key], {each: kept[each] for each in (key, *samples)})
-            yield from self._dropped(sent[key], kept[at], shown.get(at))
+            if mixes_classes and type(stored[key]) is type(reencoded[key]) is dict:
+                at = _best_match(stored[key], {each: reencoded[each] for each in (key, *samples)})
+            yield from self._dropped(stored[key], reencoded[at], serialized.get(at))
 
 
-def _partner(item: dict[Any, Any], candidates: dict[str, dict[Any, Any]]) -> str:
-    """Return the first candidate if it has the values of an item, or else the one that is most like it."""
+def _best_match(item: dict[Any, Any], candidates: dict[str, dict[Any, Any]]) -> str:
+    """Return the position of the candidate that most likely is `item` after it was encoded again.
+
+    The first candidate is at the item's own position, and wins if the scalar fields that they share are all equal.
+    Otherwise, the candidate with the most equal scalar fields wins, and then the one with the fewest different keys.
+    """
     equal = {
         at: [
             item[key] == other[key]
@@ -221,7 +240,7 @@ def _parts_of(declared: object) -> list[object]:
 
 
 def _keys_of(record: Record) -> list[str]:
-    """Return every key that can stand for the tag or a field of a class.
+    """Return every key that can name the tag or a field of a class.
 
     A message has only one name for each field, but any of the field's names counts as known. For example, with
     `user_id: int = Field(alias="userId")`, the stored key "userId" is not lost if it is encoded again as "user_id".

@@ -127,7 +127,7 @@ _OWN_STATEMENT: dict[str, Any] = {"rpcfw_statement": True}
 _LOCK_TIMEOUT_S = 30.0
 # Matches the SQL keyword before the name of one of the library's tables.
 _TABLES = re.compile(rf"\b(?:INTO|FROM|JOIN|UPDATE) (?=(?:{'|'.join(metadata.tables)})\b)")
-_SCHEMA = {
+_FIND_SCHEMA = {
     "postgresql": "SELECT nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace "
     "WHERE pg_class.oid = to_regclass('rpcfw_steps')",
     "mysql": "SELECT table_schema FROM information_schema.tables "
@@ -138,7 +138,7 @@ _ENDED = (
     "the method ended its own transaction; raise an error instead of rolling back, or use "
     "`async with session.begin_nested()` for statements that may fail"
 )
-_LOCATION = {
+_FIND_DATABASE_NAME = {
     "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'",
     "postgresql": "SELECT current_database()",
     "mysql": "SELECT DATABASE()",
@@ -202,22 +202,22 @@ class SqlAlchemyStore:
             )
         # SQLite allows one writer and does not serve waiters in order, so transactions queue on a lock for their
         # loop.
-        self._turns: dict[object, asyncio.Lock] = {}
+        self._sqlite_locks: dict[object, asyncio.Lock] = {}
         # The schema to which the engine maps tables that name none.
-        self._mapped = (engine.get_execution_options().get("schema_translate_map") or {}).get(None)
+        self._mapped_schema = (engine.get_execution_options().get("schema_translate_map") or {}).get(None)
         # `Transactions.is_new` detects duplicate messages for each consumer name, so tenants that share a name could
         # discard each other's messages. This maps each name to the first schema that used it, and `_join_tenant` warns
         # about any other schema. The default name, "", starts with the engine's schema.
-        self._schemas_of_consumers = {"": self._mapped}
+        self._schemas_of_consumers = {"": self._mapped_schema}
         # The text before the names of the library's tables, such as "public.", or None until they have been found.
-        self._prefix = "" if self.dialect == "sqlite" and not self._mapped else None
+        self._prefix = "" if self.dialect == "sqlite" and not self._mapped_schema else None
         self._finding = asyncio.Lock()
-        # The names of the database and its schema. `Participant.open` hashes them to tell a database from its copies.
+        # The names of the database and its schema. `Participant.open` hashes them to recognize a copied database.
         self._location = ""
         if engine.dialect.driver == "psycopg":
             event.listen(engine.pool, "checkout", _detect_pooler)
         _watch_for_standby(engine.sync_engine)
-        self._pool: sqlalchemy.Pool | None = None
+        self._pool: sqlalchemy.Pool | None = None  # None means that this store uses the engine's pool
         self._own_pools = weakref.WeakSet[sqlalchemy.Pool]()  # of this store and its copies
         self._is_reserved = False
         # The prefix that `_join_sync` found through the application's sync engine, for use until `_prefix` is known.
@@ -327,13 +327,15 @@ class SqlAlchemyStore:
 
     def _find_prefix(self, connection: sqlalchemy.Connection) -> str | None:
         quote = self.engine.dialect.identifier_preparer.quote_schema
-        schema = connection.scalar(text(_SCHEMA[self.dialect])) or self._mapped
+        schema = connection.scalar(text(_FIND_SCHEMA[self.dialect])) or self._mapped_schema
         # The tables can exist both on the search path, where release 0.3.0 kept its data, and in the mapped schema.
         # Prefer the search path, unless the mapped schema's `rpcfw_instances` has a row.
-        if self._mapped and sqlalchemy.inspect(connection).has_table("rpcfw_instances", self._mapped):
-            instances = _statement("SELECT 1 FROM rpcfw_instances LIMIT 1", f"{quote(self._mapped)}.")
+        if self._mapped_schema and sqlalchemy.inspect(connection).has_table(
+            "rpcfw_instances", self._mapped_schema
+        ):
+            instances = _statement("SELECT 1 FROM rpcfw_instances LIMIT 1", f"{quote(self._mapped_schema)}.")
             if connection.scalar(instances):
-                schema = self._mapped
+                schema = self._mapped_schema
         return f"{quote(schema)}." if schema else None
 
     async def join(self, session: Any) -> Connection:
@@ -384,7 +386,11 @@ class SqlAlchemyStore:
                 "is_new ignores a session's schema_translate_map; if tenants share message IDs, "
                 "name the tenant in `consumer`"
             )
-        if connection.prefix and not self._mapped and await connection.fetch(_SCHEMA[self.dialect], {}):
+        if (
+            connection.prefix
+            and not self._mapped_schema
+            and await connection.fetch(_FIND_SCHEMA[self.dialect], {})
+        ):
             connection.prefix = ""
         return connection  # type: ignore[no-any-return]
 
@@ -403,25 +409,31 @@ class SqlAlchemyStore:
 
     async def open(self) -> None:
         """Create the tables that are missing, and check that transactions can roll back."""
-        for remaining in reversed(range(5 if self._create_tables else 0)):
-            try:
-                async with self.engine.begin() as connection:
-                    await connection.run_sync(metadata.create_all)
-                break
-            except DBAPIError:  # another worker may be creating them
-                if not remaining:
-                    raise
-                await asyncio.sleep(0.1)
+        if self._create_tables:
+            await self._create_missing_tables()
         await self._find_tables()
         # Insert a row and roll back. If the row can still be deleted afterwards, the rollback had no effect.
         probe = {"id": f"probe-{id(self)}"}
         async with self.engine.connect() as connection:
-            self._location = f"{await connection.scalar(text(_LOCATION[self.dialect]))} {self._prefix}"
+            self._location = (
+                f"{await connection.scalar(text(_FIND_DATABASE_NAME[self.dialect]))} {self._prefix}"
+            )
             tables = _Connection(connection, self._sessions, self._prefix)
             await tables.execute("INSERT INTO rpcfw_outbox_keys VALUES (:id, 0)", probe)
             await connection.rollback()
             if await tables.execute("DELETE FROM rpcfw_outbox_keys WHERE id = :id", probe):
                 raise ValueError("the database does not roll back; do not use AUTOCOMMIT or MyISAM tables")
+
+    async def _create_missing_tables(self) -> None:
+        for retries_left in reversed(range(5)):
+            try:
+                async with self.engine.begin() as connection:
+                    await connection.run_sync(metadata.create_all)
+                return
+            except DBAPIError:  # another worker may be creating them
+                if not retries_left:
+                    raise
+                await asyncio.sleep(0.1)
 
     async def close(self) -> None:
         """Close the engine if the store created it."""
@@ -440,10 +452,10 @@ class SqlAlchemyStore:
         if self.dialect != "sqlite":
             yield
             return
-        if (loop := asyncio.get_running_loop()) not in self._turns:
+        if (loop := asyncio.get_running_loop()) not in self._sqlite_locks:
             # A lock only works on one loop, so drop the previous loop's. Copies of this store share the dict.
-            self._turns.clear()
-        turn = self._turns.setdefault(loop, asyncio.Lock())
+            self._sqlite_locks.clear()
+        turn = self._sqlite_locks.setdefault(loop, asyncio.Lock())
         try:
             async with asyncio.timeout(_LOCK_TIMEOUT_S):
                 await turn.acquire()
@@ -475,7 +487,7 @@ class _Connection:
         self._sync: Any = connection.sync_connection
         self.transaction: Any = None
         self._session: AsyncSession | None = None
-        self._has_ended, self.first_statement = False, ""
+        self._cannot_commit, self.first_statement = False, ""
 
     @property
     def session(self) -> AsyncSession:
@@ -492,7 +504,9 @@ class _Connection:
 
     def set_timeout(self, timeout_s: float | None) -> None:
         if self._limit is not None and not self._limit.expired():
-            self._limit.reschedule(timeout_s and asyncio.get_running_loop().time() + timeout_s)
+            self._limit.reschedule(
+                None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+            )
 
     async def execute(self, statement: str, values: Values | list[Values]) -> int:
         await self.flush()
@@ -524,12 +538,12 @@ class _Connection:
                 connection.execute(_statement("DELETE FROM rpcfw_outbox_keys WHERE 0", self.prefix))
 
         def before_commit(session: Session) -> None:
-            if self._has_ended:
+            if self._cannot_commit:
                 raise RuntimeError(_ENDED)
             self.set_timeout(TIMEOUT_S)
             if not session.in_nested_transaction():
                 # `after_commit` resets this, so it only stays set if the commit fails.
-                self._has_ended = True
+                self._cannot_commit = True
                 # After a caught error, PostgreSQL would silently turn the commit into a rollback. A query raises
                 # instead.
                 if self._sync.in_transaction():
@@ -538,12 +552,12 @@ class _Connection:
         def after_commit(session: Session) -> None:
             if not session.in_nested_transaction():
                 self._sync.commit()  # a session without statements has not joined the connection
-                self._has_ended = False
+                self._cannot_commit = False
             self.set_timeout(None)
 
         def after_rollback(session: Session) -> None:
             if not (self._sync.in_transaction() or session.in_nested_transaction()):
-                self._has_ended = True
+                self._cannot_commit = True
             self.set_timeout(None)
 
         if self._session is not None:
@@ -572,7 +586,7 @@ class _Connection:
         self._sync.commit()
 
     def _is_active(self) -> bool:
-        return not self._has_ended and (self.transaction is None or self.transaction.is_active)
+        return not self._cannot_commit and (self.transaction is None or self.transaction.is_active)
 
     def close(self) -> None:
         with contextlib.closing(self._sync):

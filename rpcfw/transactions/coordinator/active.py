@@ -96,11 +96,11 @@ class ActiveTransactions:
         self.has_stopped = False
         self._log = log
         self._scheme = scheme_of
-        self._tell = tell
+        self._deliver = tell
         self._keep_s = keep_s
         self._changed: dict[str, asyncio.Future[None]] = {}
         self._timers: dict[str, asyncio.TimerHandle] = {}
-        self._is_unsure = False
+        self._needs_reload = False
         """Whether the log may contain changes that are missing from memory."""
         self._posted: asyncio.Queue[Posted | None] = asyncio.Queue()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -108,8 +108,8 @@ class ActiveTransactions:
     async def __aenter__(self) -> Self:
         """Take over the log and resume all unfinished transactions."""
         await self._take_over()
-        self._run(self._write())
-        self._run(self._prune())
+        self._start_task(self._write())
+        self._start_task(self._prune())
         return self
 
     async def __aexit__(
@@ -134,7 +134,7 @@ class ActiveTransactions:
 
     def reload(self) -> None:
         """Read the unfinished transactions from the log again, before the next event is applied."""
-        self._is_unsure = True
+        self._needs_reload = True
         self._posted.put_nowait(None)  # wake the task that writes
 
     async def until(self, gid: str, holds: Callable[[State], bool]) -> State:
@@ -165,7 +165,7 @@ class ActiveTransactions:
 
     async def _take_over(self) -> None:
         """Start a new epoch and reload the log, which may be ahead of memory after a failed write."""
-        self._is_unsure = False
+        self._needs_reload = False
         self.epoch, unfinished = await self._log.start()
         # These transactions are unfinished in memory but not in the log, so read their final states.
         stale = self.states.keys() - {state.gid for state in unfinished}
@@ -188,19 +188,19 @@ class ActiveTransactions:
             already_sent = () if before is None else scheme.messages(before)
             for message in scheme.messages(state):
                 if message not in already_sent:
-                    self._run(self._tell(message, self))
+                    self._start_task(self._deliver(message, self))
 
     async def _write(self) -> None:
         while True:
             posted = []
             with contextlib.suppress(TimeoutError):  # recover from a failed write even if no event arrives
-                async with asyncio.timeout(_RECOVERY_S if self._is_unsure else None):
+                async with asyncio.timeout(_RECOVERY_S if self._needs_reload else None):
                     posted.append(await self._posted.get())
             while not self._posted.empty() and len(posted) < MOST_AT_ONCE:
                 posted.append(self._posted.get_nowait())
             batch = [each for each in posted if each is not None]
             try:
-                if self._is_unsure:
+                if self._needs_reload:
                     await self._take_over()
                 await self._write_batch(batch)
             except Superseded:
@@ -209,7 +209,7 @@ class ActiveTransactions:
                 counting_repeats(_logger, None, error).error(
                     "the log of transactions cannot be written: %r", error
                 )
-                self._is_unsure = True
+                self._needs_reload = True
                 for each in batch:
                     _fail(each.written, RpcError(Code.UNAVAILABLE, "the log cannot be written"))
             finally:
@@ -233,8 +233,8 @@ class ActiveTransactions:
                 _fail(written, unknown(gid))
                 continue
             else:
-                after, following = advance(self._scheme(gid), before, event)
-                messages += following
+                after, new_messages = advance(self._scheme(gid), before, event)
+                messages += new_messages
             if after != before:
                 states[gid] = after
                 changes.append((after, None if isinstance(event, State) else event))
@@ -249,7 +249,7 @@ class ActiveTransactions:
             if not written.done():
                 written.set_result(state)
         for message in messages:
-            self._run(self._tell(message, self))
+            self._start_task(self._deliver(message, self))
 
     def _enter(self, state: State) -> None:
         """Make a logged state the current state."""
@@ -303,7 +303,7 @@ class ActiveTransactions:
         for changed in self._changed.values():
             _fail(changed, taken_over())
 
-    def _run(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

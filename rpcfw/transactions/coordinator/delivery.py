@@ -49,11 +49,9 @@ async def deliver(
     # The error text of the latest warning, so that the same warning is not repeated.
     logged = ""
     while True:
-        # `error` describes what went wrong in this attempt. `reason` is the decision: None means retry, "" means
-        # success, and any other text says why the branch is stuck.
-        reason: str | None
         try:
-            error = reason = await send(timeout_s)
+            error = await send(timeout_s)
+            is_final = True
         except (Exception, asyncio.CancelledError) as failure:
             # Only stop if this task itself is being cancelled. If `send` awaited something that was cancelled, retry.
             task = asyncio.current_task()
@@ -61,21 +59,21 @@ async def deliver(
                 raise
             error = failure.message if isinstance(failure, RpcError) else ""
             error = error or f"{type(failure).__name__}: {failure}"
-            reason = error if now() - start >= retry_s else None
+            is_final = now() - start >= retry_s
             if isinstance(failure, RpcError) and failure.code is Code.DEADLINE_EXCEEDED:
                 timeout_s = min(2 * timeout_s, _MAX_TIMEOUT_S)
-            if reason is None and error != logged:
+            if not is_final and error != logged:
                 counting_repeats(_logger, (message.action, message.method), failure).warning(
                     "%r: %s of %s will be retried: %r", message.gid, message.action, message.method, error
                 )
                 logged = error
-        # An operator must resolve each stuck branch, so these records are not rate-limited like the warning above.
-        if reason:
-            _logger.error("%r: %s of %s is stuck: %r", message.gid, message.action, message.method, reason)
-        if reason is not None:
+        if is_final:
+            if error:
+                # An operator must resolve each stuck branch, so these records are not rate-limited.
+                _logger.error("%r: %s of %s is stuck: %r", message.gid, message.action, message.method, error)
             crash_point("branch has answered")
             with contextlib.suppress(RpcError):  # resend if the reply could not be logged
-                await active.post(message.gid, Answer(message.branch, message.action, reason))
+                await active.post(message.gid, Answer(message.branch, message.action, error))
                 return
         elif report is not None:
             await report(f"{message.method}: {error}")
