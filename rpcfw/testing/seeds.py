@@ -90,17 +90,17 @@ class Sweep:
 
     def __iter__(self) -> Iterator[SeedOutcome]:
         try:
-            while self._fill():
-                for connection in cast("list[Connection]", wait(list(self._workers), self._patience_s())):
+            while self._start_workers():
+                for connection in cast("list[Connection]", wait(list(self._workers), self._next_timeout_s())):
                     worker = self._workers[connection]
                     outcome = worker.take()
                     if outcome is None:
                         continue
-                    following = next(self._seeds, None) if worker.is_fit else None
-                    if following is None:
+                    next_seed = next(self._seeds, None) if worker.is_reusable else None
+                    if next_seed is None:
                         self._workers.pop(connection).end()
                     else:
-                        worker.begin(following)
+                        worker.begin(next_seed)
                     yield outcome
                 for worker in [worker for worker in self._workers.values() if worker.took_s() > self.limit_s]:
                     self._workers.pop(worker.connection).end()
@@ -111,14 +111,14 @@ class Sweep:
             for worker in self._workers.values():
                 worker.end()
 
-    def _patience_s(self) -> float | None:
+    def _next_timeout_s(self) -> float | None:
         """Return the number of seconds until the next running simulation times out, or None if there is no limit."""
         if self.limit_s == math.inf:
             return None
         longest_s = max(worker.took_s() for worker in self._workers.values())
         return max(0.0, self.limit_s - longest_s) + _LATE_S
 
-    def _fill(self) -> bool:
+    def _start_workers(self) -> bool:
         """Start worker processes for the remaining seeds, and return whether any worker is busy."""
         while len(self._workers) < self.jobs and (seed := next(self._seeds, None)) is not None:
             worker = _Worker(self.target)
@@ -164,9 +164,9 @@ def _play_twice(
         for pair in zip(seeds, reversed(seeds), strict=True):
             for worker, seed in zip(workers, pair, strict=True):
                 worker.begin(seed)
-            for worker, seed, its in zip(workers, pair, outcomes, strict=True):
-                outcome = its[seed] = worker.outcome()
-                if not outcome.digest:
+            for worker, seed, by_seed in zip(workers, pair, outcomes, strict=True):
+                outcome = by_seed[seed] = worker.outcome()
+                if not outcome.digest:  # such as when the worker has died
                     raise Different(
                         f"cannot compare runs of {target}: seed {seed} produced no trace: {outcome.error}"
                     )
@@ -213,7 +213,7 @@ class _Worker:
         self.seed = -1
 
     @property
-    def is_fit(self) -> bool:
+    def is_reusable(self) -> bool:
         """Whether the worker process can be reused for another simulation."""
         return self._process.is_alive() and self._played < SEEDS_PER_PROCESS
 
@@ -273,8 +273,7 @@ class _Worker:
 
 @contextlib.contextmanager
 def _starting(hash_seed: str | None) -> Iterator[None]:
-    """Prepare the environment for starting a worker process."""
-    # This context manager sets PYTHONHASHSEED if `hash_seed` is given, and hides the `__main__` module.
+    """Hide the `__main__` module while a worker starts, and set PYTHONHASHSEED if `hash_seed` is given."""
     # A spawned process normally imports the main script, which would run it again if it has no `__main__` guard.
     script, before = sys.modules["__main__"], os.environ.get("PYTHONHASHSEED")
     sys.modules["__main__"] = ModuleType("__main__")

@@ -89,7 +89,7 @@ class TlsConfig:
         if self.key is not None and self.certificate is None:
             raise ValueError(f"key={str(self.key)!r} requires a certificate; set the cert option as well")
         if self.require_client_certificate and self.ca is None:
-            # With the system's roots, anybody with a public web certificate would be accepted.
+            # With the system's roots, any client with a public web certificate would be accepted.
             raise ValueError(
                 "verify_client requires a CA certificate to verify clients against; set the ca option"
             )
@@ -199,7 +199,7 @@ class FollowingContext(ssl.SSLContext):
         cls, config: TlsConfig, side: Literal["client", "server"], alpn: str = ""
     ) -> FollowingContext:
         """Create a wrapper context that delegates each handshake to the most recently loaded SSL context."""
-        # The outer context has no certificate and trusts nobody, so using it without `wrap_bio` fails.
+        # The outer context has no certificate and trusts no CA, so using it without `wrap_bio` fails.
         return super().__new__(cls, ssl.PROTOCOL_TLS_SERVER if side == "server" else ssl.PROTOCOL_TLS_CLIENT)
 
     def __init__(self, config: TlsConfig, side: Literal["client", "server"], alpn: str = "") -> None:
@@ -217,8 +217,8 @@ class FollowingContext(ssl.SSLContext):
         self._side = side
         self._alpn = alpn
         self._files = [path for path in (config.certificate, config.key, config.ca) if path is not None]
-        # The versions of the files that were last loaded, and that last failed to load, so that each is logged once.
-        self._loaded = self._refused = self._stamp()
+        # The versions of the files that are in use, and that were last logged, so that a failure is logged once.
+        self._loaded_stamp = self._logged_stamp = self._stamp()
         self._context = self._build()
         if side == "server" and config.ca is not None and not config.require_client_certificate:
             _log.warning(
@@ -237,18 +237,18 @@ class FollowingContext(ssl.SSLContext):
     def follow(self) -> ssl.SSLContext:
         """Reload the certificate files if they have changed, and return the most recent valid SSL context."""
         stamp = self._stamp()  # taken before reading, so that a change during the read is noticed next time
-        if stamp != self._loaded:
+        if stamp != self._loaded_stamp:
             try:
                 self._context = self._build()
             except (OSError, ValueError) as error:
-                if stamp != self._refused:
+                if stamp != self._logged_stamp:
                     _log.warning(
                         "cannot load the changed certificate files; the last valid ones stay in use: %s",
                         error,
                     )
-                    self._refused = stamp
+                    self._logged_stamp = stamp
             else:
-                self._loaded = self._refused = stamp
+                self._loaded_stamp = self._logged_stamp = stamp
                 _log.info("reloaded the changed certificate files: %s", ", ".join(map(str, self._files)))
         return self._context
 

@@ -65,9 +65,8 @@ class DatagramTransport:
         """
         loop = asyncio.get_running_loop()
         try:
-            # `or None` only passes asyncio's default when the option is off. Passing False would work equally well.
             transport, _ = await loop.create_datagram_endpoint(
-                receiver, local_addr=(endpoint.host, endpoint.port), reuse_port=self._reuse_port or None
+                receiver, local_addr=(endpoint.host, endpoint.port), reuse_port=self._reuse_port
             )
         except (OSError, UnicodeError) as error:
             wrapped = error.__cause__  # uvloop wraps the system's error in one without an errno

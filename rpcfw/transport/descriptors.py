@@ -11,7 +11,7 @@ import sys
 
 from rpcfw.transport.link import Link
 
-_MOST_KEPT = 100
+_MAX_RESERVED = 100
 """Number of descriptors reserved for handlers, capped at an eighth of the limit."""
 
 
@@ -28,10 +28,12 @@ def descriptor_limit() -> int | None:
 def is_among_last(descriptor: int) -> bool:
     """Return whether a file descriptor number is close to the process's limit on open files."""
     limit = descriptor_limit()
-    return limit is not None and descriptor >= limit - min(_MOST_KEPT, limit // 8)
+    return limit is not None and descriptor >= limit - min(_MAX_RESERVED, limit // 8)
 
 
-_ENDS = getattr(select, "POLLRDHUP", 0) | getattr(select, "POLLHUP", 0) | getattr(select, "POLLERR", 0)
+_HANG_UP_EVENTS = (
+    getattr(select, "POLLRDHUP", 0) | getattr(select, "POLLHUP", 0) | getattr(select, "POLLERR", 0)
+)
 """The `poll` events that indicate a closed connection. Only Linux also reports a half-closed one (POLLRDHUP)."""
 
 
@@ -45,7 +47,7 @@ def is_hung_up(link: Link) -> bool:
     if sys.platform == "win32":
         return _is_at_end(sock.fileno())
     poll = select.poll()
-    poll.register(sock.fileno(), _ENDS)
+    poll.register(sock.fileno(), _HANG_UP_EVENTS)
     return bool(poll.poll(0))
 
 

@@ -117,7 +117,7 @@ class MemoryLink(asyncio.Transport):
         self._receiver: asyncio.BufferedProtocol | None = None
         self._inbox: deque[bytes | memoryview] = deque()
         self._inbox_bytes = 0
-        self._peer_closed = False  # the peer has sent everything
+        self._eof_pending = False  # the peer has closed, and `eof_received` has not been called yet
         self._scheduled = False
         self._reading_paused = False
         self._writing_paused = False
@@ -202,7 +202,7 @@ class MemoryLink(asyncio.Transport):
         self._wake()
 
     def _wake(self) -> None:
-        if not self._scheduled and self.is_reading() and (self._inbox or self._peer_closed):
+        if not self._scheduled and self.is_reading() and (self._inbox or self._eof_pending):
             self._scheduled = True
             self._loop.call_soon(self._deliver, context=self.context)
 
@@ -221,8 +221,8 @@ class MemoryLink(asyncio.Transport):
                 left -= filled
                 receiver.buffer_updated(filled)
                 self._peer._drained()
-            if self._peer_closed and not self._inbox and self.is_reading():
-                self._peer_closed = False  # eof_received is called once
+            if self._eof_pending and not self._inbox and self.is_reading():
+                self._eof_pending = False
                 if not receiver.eof_received():
                     self.close()
         except Exception as error:
@@ -262,7 +262,7 @@ class MemoryLink(asyncio.Transport):
         if peer._closing:
             peer._lose(None)  # the peer was waiting for this end to read its remaining data
         else:
-            peer._peer_closed = True
+            peer._eof_pending = True
             peer._wake()
         if not peer._inbox:
             self._lose(None)

@@ -85,21 +85,21 @@ class UnixTransport:
     async def _serve(self, endpoint: Endpoint, receiver: ReceiverFactory, mode: int | None) -> SocketListener:
         path = endpoint.path
         listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        file: tuple[int, int] | None = None
+        file_id: tuple[int, int] | None = None
         try:
             listening.bind(path)
             # Connections are refused until listen() is called, so no client can connect before chmod.
-            file = _file_at(path)
+            file_id = _file_id_of(path)
             if mode is not None:
                 os.chmod(path, mode)
             listening.listen(self._backlog)
             acceptor = Acceptor(listening, receiver)
         except BaseException:
-            if file is not None:
-                _remove(path, file)
+            if file_id is not None:
+                _remove(path, file_id)
             listening.close()
             raise
-        return SocketListener(endpoint, [acceptor], before_close=lambda: _remove(path, file))
+        return SocketListener(endpoint, [acceptor], before_close=lambda: _remove(path, file_id))
 
 
 async def _remove_stale_socket(endpoint: Endpoint) -> None:
@@ -158,13 +158,13 @@ def _mode(endpoint: Endpoint, default: int | None) -> int | None:
     return mode
 
 
-def _file_at(path: str) -> tuple[int, int]:
+def _file_id_of(path: str) -> tuple[int, int]:
     found = os.stat(path)
     return found.st_dev, found.st_ino
 
 
-def _remove(path: str, file: tuple[int, int]) -> None:
+def _remove(path: str, file_id: tuple[int, int]) -> None:
     """Remove the socket file, unless it has been replaced by a different file."""
     with suppress(FileNotFoundError):
-        if _file_at(path) == file:
+        if _file_id_of(path) == file_id:
             os.unlink(path)
