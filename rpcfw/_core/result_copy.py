@@ -58,12 +58,12 @@ def encode_copy(declared: Any, result: Any) -> bytes:
                 raise MessageError(
                     "a copy would reveal a secret in a field of another type; declare that field as a secret"
                 )
-    if _has_serializer_in_json(node) and _embedded_json(
-        node, encode(plan.decode_stored(copy))
-    ) != _embedded_json(node, masked):
-        raise MessageError(
-            "a copy would apply a serializer inside Json[...] twice; remove Json or the serializer"
-        )
+    if _has_serializer_in_json(node):
+        json_from_copy = _embedded_json(node, encode(plan.decode_stored(copy)))
+        if json_from_copy != _embedded_json(node, masked):
+            raise MessageError(
+                "a copy would apply a serializer inside Json[...] twice; remove Json or the serializer"
+            )
     return copy
 
 

@@ -16,7 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 from rpcfw._cli.output import CommandError, Exit, put, put_text, to_json
 from rpcfw._core.codec.limits.protobuf import parser_of
 from rpcfw._core.custom_types.message_pools import TypeFinder
-from rpcfw._core.custom_types.messages import JSON_TYPES, _fields_by_key, _known
+from rpcfw._core.custom_types.messages import JSON_TYPES, _fields_by_key, _without_unknown
 from rpcfw._protocols.grpc.client.reflection import ReflectionClient
 from rpcfw._protocols.grpc.client.schemas import pool_of
 from rpcfw._protocols.http.transcoding.fields import _from_text
@@ -110,7 +110,7 @@ def _parse(text: str, message_class: Any, descriptor_pool: Any) -> Any:
     masks: list[Any] = []
     document = _standard_json(message_class.DESCRIPTOR, json.loads(text, object_pairs_hook=_unique), masks)
     # This raises for values that `json_format` would accept but silently corrupt.
-    _known(message_class.DESCRIPTOR, document)
+    _without_unknown(message_class.DESCRIPTOR, document)
     message = json_format.ParseDict(document, message_class(), descriptor_pool=descriptor_pool)
     if masks:
         _restore_masks(message, masks)

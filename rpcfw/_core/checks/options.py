@@ -30,13 +30,18 @@ def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize, **for_none
             value = getattr(options, field.name)
             if value is None and field.name in for_none:
                 value = for_none[field.name]
-            elif value is None and field.type != "int":
-                value = math.inf if field.type == "float" else None
-            else:
+            elif field.type == "int":
+                value = _as_count(field.name, value, most)
+            elif value is not None:
                 _check_non_negative(field.name, value)
-                if field.type == "int":
-                    value = most if value == math.inf else int(value)
+            elif field.type == "float":
+                value = math.inf
             object.__setattr__(options, field.name, value)
+
+
+def _as_count(name: str, value: Any, most: int) -> int:
+    _check_non_negative(name, value)
+    return most if value == math.inf else int(value)
 
 
 def _check_non_negative(name: str, value: Any) -> None:

@@ -205,7 +205,7 @@ class MisplacedKeys:
 
     def _is_unwrapped(self, name: str, found: dict[str, msgspec.Raw], non_parameters: set[str]) -> bool:
         """Return whether the message that must be under its parameter's name was sent as the whole body."""
-        # The key "order" shows that the layout is right, unless the message itself has a field of that name.
+        # A key with the parameter's name shows that the layout is right, unless the message has a field of that name.
         if name in found and name not in self._embedded_keys:
             return False
         # The message is unwrapped if one of its fields is at the top level. `_embedded_keys` is empty if the message

@@ -10,7 +10,7 @@ A *packer* converts one such object to data that msgspec can encode. Most fields
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -82,7 +82,7 @@ def packer_of(model: Model, skipped: frozenset[str] = frozenset(), *, writes_ext
 class _Packer:
     """Reads the fields of a model, and lets pydantic serialize the written ones."""
 
-    def __init__(self, model: Model, written: dict[str, str], writes_extra: bool) -> None:
+    def __init__(self, model: Model, written: Mapping[str, str], writes_extra: bool) -> None:
         self._serialize: Callable[..., Any] = functools.partial(dump, model.cls.__pydantic_serializer__)
         self._direct_fields = dict.fromkeys(field.name for field in model.fields if field.name not in written)
         self._written_by_mode = {

@@ -57,9 +57,8 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
     if len(data) <= GUARDED_BYTES:
         # This is an upper bound on the containers, because it includes the brackets inside strings.
         opening_brackets = data.count(b"[") + data.count(b"{")
-        if opening_brackets <= MAX_DEPTH and not may_exceed(
-            model, MessageCounts(opening_brackets, len(data))
-        ):
+        upper_bound = MessageCounts(opening_brackets, len(data))
+        if opening_brackets <= MAX_DEPTH and not may_exceed(model, upper_bound):
             return
     containers, commas, depth = _measure(data)
     # A container has at most one more value than commas, so this is an upper bound on the values.

@@ -266,9 +266,9 @@ def _paired_items(result: object, data: list[Any]) -> _Pairs:
         by_content = {_content_key(item): item for item in data}
         return [(item, by_content.get(_content_key(item))) for item in result]
     if isinstance(result, list | tuple):
-        return _paired_if_reordered(result, data) or (
-            zip(result, data, strict=True) if len(result) == len(data) else ()
-        )
+        if pairs := _paired_if_reordered(result, data):
+            return pairs
+        return zip(result, data, strict=True) if len(result) == len(data) else ()
     if isinstance(result, msgspec.Struct):  # its tag is first, and defaults at its end may be omitted
         fields = data if result.__struct_config__.tag is None else data[1:]
         return zip(msgspec.structs.astuple(result), fields, strict=False)

@@ -226,9 +226,8 @@ class _Output(Walker):
         class_kind = node.class_kind if isinstance(node, Record) else ""
         # The output may have a dict where a TypedDict, dataclass or Struct is declared. `record` then converts
         # the entries of that dict and keeps undeclared keys.
-        accepts_dict = class_kind in ("typed dict", "dataclass", "struct") and not (
-            is_special or self._filters
-        )
+        has_dict_form = class_kind in ("typed dict", "dataclass", "struct")
+        accepts_dict = has_dict_form and not (is_special or self._filters)
         write = on_first_use(lambda: self._writers(node))
 
         def convert(value: object) -> object:

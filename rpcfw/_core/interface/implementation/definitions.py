@@ -61,8 +61,9 @@ class Definition:
         # If `get(self, key)` implements `get(self, order_id)`, `key` is matched to `order_id` by its position. That is
         # unreliable under `wrapper(self, token, *args)`, which may pass other values on.
         outer = self.layers[0]
-        is_wrapped = outer is not self.function and type(outer) is FunctionType
-        may_shift_arguments = is_wrapped and outer.__code__.co_argcount > 1  # more than `self`
+        may_shift_arguments = False
+        if outer is not self.function and type(outer) is FunctionType:
+            may_shift_arguments = outer.__code__.co_argcount > 1  # more than `self`
         renamed = {
             each.name: sent.name
             for each, sent in zip(own, method.parameters, strict=False)

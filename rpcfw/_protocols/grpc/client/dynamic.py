@@ -83,6 +83,7 @@ class DynamicMethod(ProtoMethod):
 def _fill(message: Any, value: Any) -> None:
     """Store a built-in value in an empty message."""
     name = message.DESCRIPTOR.full_name
+    # For JSON data, `value == str(value)` only holds for a string.
     is_mask_text = name == "google.protobuf.FieldMask" and value == str(value)
     if name in well_known.UNTYPED:
         fill, _ = well_known.UNTYPED[name]

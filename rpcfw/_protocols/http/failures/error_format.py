@@ -136,10 +136,8 @@ class ErrorFormat:
                 raise ValueError(f"expected a status that allows a body, got {status!r}")
             # With `tuple[Literal[422], A] | tuple[int, B]`, status 422 can have either body. If the annotation leaves
             # such a choice, the body is encoded as its own class.
-            for_status: Sequence[Any] = self.bodies.get(status, ())
-            for_any_status: Sequence[Any] = self.bodies.get(None, ())
-            is_unambiguous = len(for_status) + len(for_any_status) == 1
-            body_type = (for_status or for_any_status)[0] if is_unambiguous else type(body)
+            candidates = [*self.bodies.get(status, ()), *self.bodies.get(None, ())]
+            body_type = candidates[0] if len(candidates) == 1 else type(body)
             data = _encoder_of(body_type)(body)
         except Exception:
             get_logger("rpcfw").exception("the error hook %s failed", name_of(self._hook))

@@ -85,6 +85,7 @@ def text_reader(parameter: Parameter, *, is_field: bool = False, is_raw: bool = 
     name = parameter.name
     declared = parameter.type
     style = url_style(declared)
+    # A validator that reads the raw list must receive its items as text.
     if style == "list" and not validates_input(declared):
         convert = _converter(item_type(declared), is_raw)
     else:
