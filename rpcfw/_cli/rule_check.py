@@ -48,6 +48,7 @@ def _service_of(target: str) -> str:
     leading_slash = r"^/"
     slash_and_method = r"/.*"
     class_and_method = r"(?P<class_name>[A-Z]\w*)\.[a-z]\w*$"
+    # The group is empty for the first two patterns, so their matches are removed.
     return re.sub(f"{leading_slash}|{slash_and_method}|{class_and_method}", r"\g<class_name>", target)
 
 

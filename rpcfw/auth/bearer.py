@@ -132,6 +132,7 @@ class BearerToken:
             except RpcError as error:
                 if not _is_token_rejection(error):
                     raise
+                # The token is replaced after any kind of call, but only a unary call is retried.
                 has_new_token = await self._replace(call, sent)
                 if not has_new_token or call.method.kind is not _UNARY:
                     raise

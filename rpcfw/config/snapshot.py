@@ -162,8 +162,8 @@ class ConfigSnapshot(Generic[T]):
 
     def _respelled(self, values: dict[str, Any], *path: str) -> dict[str, Any]:
         """Give the keys of variables the letter case of the dictionary keys that they override."""
-        lower = self._value_at(path) if path else None
-        earlier = lower if isinstance(lower, dict) else {}
+        overridden = self._value_at(path) if path else None
+        earlier = overridden if isinstance(overridden, dict) else {}
         names = {str(key).casefold(): key for key in earlier}
         # pydantic-settings reads LABELS__TEAM as the key "team", which would not override "Team" in a document. Use the
         # spelling of the lower layers, unless they also have the key exactly as it is.

@@ -244,7 +244,8 @@ class Attempts:
             return "the client would reject the call again" if is_local and not _retry_after_s(error) else ""
         if error.code is not Code.UNAVAILABLE:
             return "the call ran on the server and failed"
-        # The call may have run, so a retry must be harmless.
+        # The call may have run, so a retry must be harmless. Pinning comes last, because the other cases can use
+        # any server.
         if method.idempotent or self._is_replicated or self._pin_if_deduplicated(error):
             return ""
         if method.kind is not CallKind.UNARY or KEY not in self._call.metadata:

@@ -170,7 +170,7 @@ class _HedgedCall(Race):
     def __init__(
         self, hedge: Hedge, handler: Handler, call: Call, delay_s: float, *, records_notes: bool
     ) -> None:
-        super().__init__(handler, call, _is_definitive, hedge._attempt_tasks)
+        super().__init__(handler, call, _is_final, hedge._attempt_tasks)
         self._hedge = hedge
         self._delay_s = delay_s
         self._records_notes = records_notes  # whether the caller has passed a `CallRoute`
@@ -261,5 +261,5 @@ class _HedgeTimer:
             self._schedule(max(min(self._dues.values()), now + _MIN_DELAY_S))
 
 
-def _is_definitive(error: BaseException) -> bool:
+def _is_final(error: BaseException) -> bool:
     return not isinstance(error, RpcError) or error.code not in _NODE_FAILURES

@@ -173,6 +173,7 @@ class Relay:
                     lanes_to_skip.add(largest_lane)
                     if rows_by_key:
                         turns[largest_lane] = self._start_turn(tasks, rows_by_key, term)
+                del rows_by_key  # do not keep the delivered messages in memory while the next batch is read
                 # After a full batch, other lanes may have messages behind it, so search for them without waiting.
                 if lane_sizes.total() == _BATCH and not searches.is_resting():
                     continue

@@ -528,7 +528,7 @@ class TcpStack:
 
 
 class _SegmentPath:
-    """Delivers the segments of a TCP connection to the peer. Only bare acknowledgements may be reordered."""
+    """Delivers TCP segments to the peer. Any segment may be lost, but only bare acknowledgements are reordered."""
 
     def __init__(self, stack: TcpStack, local: Address, remote: Address) -> None:
         self.medium = stack._medium

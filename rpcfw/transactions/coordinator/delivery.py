@@ -51,7 +51,8 @@ async def deliver(
     while True:
         try:
             error = await send(timeout_s)
-            is_final = True
+            # A `send` that returns None by mistake has not reported success, so retry.
+            is_final = error is not None
         except (Exception, asyncio.CancelledError) as failure:
             # Only stop if this task itself is being cancelled. If `send` awaited something that was cancelled, retry.
             task = asyncio.current_task()
