@@ -353,13 +353,8 @@ class Enlisting:
         except RpcError as error:
             # The server reports that it no longer has the database that was cached for its address.
             has_moved = error.details.get(DATABASE_KEY) == database
-            # A remote UNAUTHENTICATED error is also treated as unsent, because `Login` runs before the step. The probe
-            # may have been rejected as well, so a retry with a new token must be free to log the database.
-            is_unsent = error.executed is False and (
-                error.origin is not Origin.REMOTE or error.code is Code.UNAUTHENTICATED
-            )
             # In these cases the step did not run on this server, so the attempt does not tie it to this database.
-            if has_moved or is_unsent or isinstance(error, Redirect):
+            if has_moved or _is_unsent(error) or isinstance(error, Redirect):
                 step_call.possible_runs -= 1
             step_call.is_redirected |= isinstance(error, Redirect)
             if has_moved:
@@ -439,6 +434,15 @@ async def _recorded(send: Handler, call: Call, outcomes: list[Any]) -> Any:
         outcomes.append(error)
         raise
     return reply
+
+
+def _is_unsent(error: RpcError) -> bool:
+    """Return whether an attempt failed before it reached the server's step."""
+    # A remote UNAUTHENTICATED error counts too, because `Login` runs before the step. The request for the database's ID
+    # may have been rejected as well, so a retry with a new token must be free to log the database.
+    return error.executed is False and (
+        error.origin is not Origin.REMOTE or error.code is Code.UNAUTHENTICATED
+    )
 
 
 def _aborted(id: object) -> RpcError:

@@ -100,7 +100,7 @@ class Replica:
         # Defaults are always added for missing fields inside the arguments. A leader on rpcfw 0.4 does not accept
         # additional parameters, so missing parameters are only added if the caller passes `adds_parameters`.
         decoded = self._machine.check(command)
-        name, _, _, _, _ = decoded
+        name = decoded[0]
         return _encode(completed(self._machine.commands[name], decoded, adds_parameters=adds_parameters))
 
     async def compare(self, token: str, term: int, index: int, start: int, checksums: bytes) -> bytes:
@@ -317,7 +317,7 @@ class Replica:
             raise self._agreement.rejection()
         # During a rolling upgrade, check that every version can apply the command, and add each version's defaults.
         if not self._roster.is_uniform(driver.node.log.configuration):
-            name, _, _, _, _ = command
+            name = command[0]
             command = completed(machine.commands[name], command)
             self._roster.check(command)
             # `lead` raises Redirect on a follower. `consult_peers` may call `propose` on the followers, which would
