@@ -314,7 +314,9 @@ class Client:
             if self._loop is not None:
                 raise wrong_loop()
             self._loop = loop
-            # Use a fresh context, because the client outlives its first call. Simulated loops store the host in it.
+            # An empty context keeps the client from retaining its first call. In a simulation, the context must still
+            # identify the host, so that the client's tasks stop when that host crashes. `SimLoop.own_context` provides
+            # that.
             self._context = getattr(loop, "own_context", contextvars.Context)()
             if self.rules is not None:
                 self.rules.start()

@@ -66,6 +66,8 @@ class SoleChannel(Channel):
             # A client with `wait_for_ready` has a short backoff already. If only this call waits, shorten it here.
             if not self._waits_by_default:
                 self._connector.retry_at = min(self.retry_at, loop.time() + MAX_BACKOFF_S)
+            # Sleep until the next attempt is due, or until `close` is called. The minimum prevents a busy loop if
+            # `retry_at` has already passed.
             await self._closing.changes_before(max(self.retry_at, loop.time() + _SHORTEST_WAIT_S))
             if self._closed:
                 raise RpcError(Code.UNAVAILABLE, "this client was closed", executed=False)

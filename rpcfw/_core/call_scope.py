@@ -28,7 +28,10 @@ call_thread: ContextVar[tuple[object, Any]] = ContextVar("rpcfw_call_thread", de
 `_server/servicers/calls.py` reads this to run a servicer's sync method in the same thread as its sync guards.
 """
 _manager_of: Final = contextlib.asynccontextmanager(lambda generator: generator)
-"""Wraps a generator that has already started, so that `_unwind` can throw an error into it with `__aexit__`."""
+"""Wraps a generator that waits at its `yield`, so that `_unwind` can throw an error into it with `__aexit__`.
+
+`asynccontextmanager` expects a function that creates a generator. The lambda returns the existing one instead.
+"""
 
 
 class CallScope:
@@ -61,7 +64,10 @@ class CallScope:
         raise RuntimeError("generator didn't yield")
 
     def check_items(self) -> None:
-        """Make an invalid stream item fail the call, if there is exit code that would commit it."""
+        """Validate the stream's items on the server if the call has exit code.
+
+        Normally, only the caller validates them. The exit code could then commit a call that fails for the caller.
+        """
         if self.exits and (context := context_of(self.call)) is not None:
             context.commits_items = True
             context.check_items()

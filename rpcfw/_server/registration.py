@@ -81,7 +81,7 @@ class ServiceRegistration:
         self._registry = registry
         self._owns_registry = owns_registry
         self._endpoints = endpoints
-        self._describe = describe
+        self._with_weight_and_labels = describe  # applies these options of `register` to an endpoint
         self._task: asyncio.Task[None] | None = None
         self._tried = asyncio.Event()  # set after the first attempt, even if it has failed
         self._leaving = asyncio.Event()
@@ -249,7 +249,9 @@ class ServiceRegistration:
                 )
         started_at = wall_clock()
         return tuple(
-            Registration(spec.name, self._describe(endpoint), spec.version, server.instance, started_at)
+            Registration(
+                spec.name, self._with_weight_and_labels(endpoint), spec.version, server.instance, started_at
+            )
             for spec in server.specs
             for endpoint in endpoints
         )

@@ -125,7 +125,8 @@ async def serve(options: ConsoleOptions) -> None:
         async with asyncio.TaskGroup() as tasks:
             for name in rules.sources:
                 tasks.create_task(rules.follow(name))
-            tasks.create_task(_poll(own_admin_token))
+            # `own_admin_token` reads both the admin token and the statistics token.
+            tasks.create_task(_keep_tokens_current(own_admin_token))
             await console.follow_fleet()
 
 
@@ -138,7 +139,7 @@ def _check_trace_url(url: str) -> None:
         )
 
 
-async def _poll(read_tokens: Callable[[], str]) -> None:
+async def _keep_tokens_current(read_tokens: Callable[[], str]) -> None:
     """Read the token files every second, even while no request needs them.
 
     An unreadable file keeps the last token that was read. Without polling, that could be a long-revoked one.

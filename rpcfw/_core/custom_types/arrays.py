@@ -19,8 +19,18 @@ _DTYPE = re.compile(
     r"[<>|](b1|[iu][1248]|f[248]|c8|c16|[SU][1-9][0-9]{0,7}|[mM]8(\[[0-9]{0,9}[A-Za-z]{1,2}\])?)"
 )
 """The dtypes that have the same memory layout on every platform and contain no pointers."""
-# The dtypes to try for nested lists, in order of preference.
-_COMMON = ("int64", "float64", "bool", "str", "uint64", "complex128", "datetime64", "timedelta64", "bytes")
+# Nested lists, as in JSON, have no dtype. They get the first of these that fits both the annotation and the items.
+_PREFERRED_DTYPES = (
+    "int64",
+    "float64",
+    "bool",
+    "str",
+    "uint64",
+    "complex128",
+    "datetime64",
+    "timedelta64",
+    "bytes",
+)
 _JSON_ITEMS: dict[str, Any] = {"b": bool, "i": int, "u": int, "f": float, "U": str, "M": str}
 """The Python type of an item in JSON, by the kind of the dtype. "U" is text in UTF-32, and "M" is `datetime64`."""
 # The limit of NumPy 2.
@@ -158,7 +168,7 @@ class ArrayType:
     def _dtypes(self) -> list[Any]:
         """Return dtypes that the annotation allows, starting with the preferred one."""
         numpy = _numpy()
-        common = [numpy.dtype(name) for name in _COMMON]
+        common = [numpy.dtype(name) for name in _PREFERRED_DTYPES]
         exact = [numpy.dtype(scalar) for scalar in self.scalars if scalar in numpy.sctypeDict.values()]
         return [dtype for dtype in common if self._allows(dtype)] + exact
 
@@ -234,6 +244,7 @@ def _lengths_of(shape: object) -> tuple[int | None, ...] | None:
         return None
     lengths = arguments_of(shape)
     for length in lengths:
+        # `class_of` strips type arguments, so it returns `length` itself if there are none.
         is_plain_or_literal = class_of(length) in (length, Literal)
         # `int` and `Literal[3]` are one dimension each, but `...` and `Unpack[Shape]` can be any number of them.
         if length is Ellipsis or not is_plain_or_literal:

@@ -36,7 +36,10 @@ class PublicView(NamedTuple):
 AUTHENTICATION_REQUIRED: Final = PublicView(
     "authentication required; send the header 'Authorization: Bearer TOKEN'"
 )
-"""The view of a call without credentials. It is not logged, because its advice is for the client's developer."""
+"""The view of the error for a call without credentials.
+
+The error's own message only explains how to configure an rpcfw client, so the server does not log it.
+"""
 
 
 def public_view(error: BaseException) -> PublicView | None:

@@ -85,7 +85,8 @@ def has_validators(cls: type, name: str = "") -> bool:
         return False
     if decorators.model_validators or decorators.root_validators:
         return True
-    # pydantic defines a `model_post_init` of its own for private attributes.
+    # Only a `model_post_init` that the program defines counts, so check its module: pydantic adds its own for private
+    # attributes. The default of "pydantic." also excludes a class without the method, such as a dataclass.
     post_init_module = getattr(getattr(cls, "model_post_init", None), "__module__", "pydantic.")
     if getattr(cls, "__pydantic_custom_init__", False) or not post_init_module.startswith("pydantic."):
         return True

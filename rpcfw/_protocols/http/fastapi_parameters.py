@@ -66,7 +66,7 @@ def with_default(parameter: Parameter) -> Parameter:
     _, marker = marker_of(parameter)
     if (
         marker is None
-        or isinstance(marker, Query)
+        or isinstance(marker, Query)  # unlike FastAPI's markers, rpcfw's own `Query` has no default
         or marker.is_required()
         or parameter.default is not REQUIRED
     ):

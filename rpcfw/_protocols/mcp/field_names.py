@@ -270,6 +270,7 @@ def _reads_raw_input(node: Node) -> bool:
         return True
     if isinstance(node, PydanticClass):
         return reads_input(node.cls) or _has_own_init(node.cls)
+    # For a standard class, `_input_paths` only finds explicit aliases, so generated ones would be reported as unknown.
     return isinstance(node, Record) and bool(config_of(node.cls).get("alias_generator"))
 
 
@@ -318,7 +319,10 @@ def _is_tag(node: Node) -> TypeGuard[Choice]:
 
 
 def _accepts_extra(record: Record) -> bool:
-    """Return whether a class explicitly permits unknown fields. pydantic's default of ignoring them does not count."""
+    """Return whether a class sets `extra` to permit unknown fields.
+
+    pydantic also ignores them if `extra` is not set, but that silent loss is what this module reports.
+    """
     return config_of(record.cls).get("extra") in ("allow", "ignore")
 
 

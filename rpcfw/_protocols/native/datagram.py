@@ -254,9 +254,9 @@ class _Datagram(ServerContext):
         path = method.spec.path if method is not None else "a call"
         if refused:
             logger.debug("%s in a datagram from %s was rejected: %s", path, self.peer, error)
-        # No caller receives the error, so log declared errors and the handler's own `RpcError`, which has
-        # `executed=True`. `caller_error` has already logged an undeclared exception, and has replaced it with an
-        # `RpcError` that does not set `executed`.
+        # No caller receives the error, so log it if it is a declared error or the handler's own `RpcError`, which has
+        # `executed=True`. Skip an `RpcError` without `executed`: `caller_error` creates one for an undeclared
+        # exception, which it has already logged.
         elif not isinstance(error, RpcError) or error.executed:
             counting_repeats(logger, path, error).error(
                 "%s failed: %s: %s", path, type(error).__name__, error, exc_info=error

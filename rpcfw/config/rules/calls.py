@@ -28,8 +28,8 @@ from rpcfw.errors import Code, RpcError
 _CHECK_S = 2.0
 """The interval at which a client looks for rules that match nothing."""
 _NO_RULES = TargetRules()
-_NOT_ROUTING: dict[str, None] = dict.fromkeys(METHOD_RULES)
-"""The `update` argument for `model_copy` that clears all rules except those that affect the choice of a node."""
+_WITHOUT_METHOD_RULES: dict[str, None] = dict.fromkeys(METHOD_RULES)
+"""Clears the rules that do not affect routing, so that a new timeout, for example, does not rebuild a `Routing`."""
 
 
 class _CompiledRouting(NamedTuple):
@@ -138,7 +138,9 @@ class Subscription:
             self._compile(version)
         if self._timer is None and version.services:
             loop = asyncio.get_running_loop()
-            # An empty context keeps the timer from retaining this call. A simulated loop provides its own.
+            # An empty context keeps the timer from retaining this call. In a simulation, the context must still
+            # identify the host, so that the timer is dropped when that host crashes. `SimLoop.own_context` provides
+            # that.
             self._timer = loop.call_later(
                 _CHECK_S, self.report, context=getattr(loop, "own_context", contextvars.Context)()
             )
@@ -183,7 +185,8 @@ class Subscription:
             call = await _wait_for_rules(follower, call)
             if follower.is_ready:
                 return await self._send(handler, call, sets_timeout=sets_timeout)
-            # Some sources have not answered yet, so use their rules from a local copy or an earlier client.
+            # The wait ended before every source answered. For the unread sources, `follower.rules` has the rules from a
+            # local copy or an earlier client. Call `_apply` directly, because `_send` would wait again.
             self._compile(follower.rules)
             if self._rules_of(call.method.service, call.method.name, follower.rules):
                 return await self._apply(handler, call, follower.rules, sets_timeout=sets_timeout)
@@ -227,7 +230,7 @@ class Subscription:
                 balancer = self._balancers[key] = old_balancers.get(key) or new_balancer(table.balancer)
                 if isinstance(balancer, ClockAware):
                     balancer.use_clock(asyncio.get_running_loop().time)
-            rules = table.model_copy(update=_NOT_ROUTING)
+            rules = table.model_copy(update=_WITHOUT_METHOD_RULES)
             known = old_routings.get(service)
             if known is None or known.rules != rules:
                 earlier = known.routing if known else None
@@ -262,8 +265,10 @@ def _inherited_deadline() -> float:
 async def _wait_for_rules(follower: Follower, call: Call) -> Call:
     """Wait for the first version of the rules, and return the call to send.
 
-    `async with client` normally waits before any call, so the wait does not count toward the call's timeout here
-    either. An inherited deadline still applies. If there are earlier rules to fall back to, the wait does count.
+    If a local copy or an earlier client provides fallback rules, the wait counts toward the call's timeout.
+
+    Otherwise, the deadline is extended by the time spent waiting, as if `async with client` had waited before the call.
+    It is never extended beyond the deadline inherited from the call being served.
     """
     loop = asyncio.get_running_loop()
     if follower.has_earlier_rules:
@@ -287,7 +292,8 @@ async def _send_to_sole(handler: Handler, routing: Routing, view: ClientView, ca
         if routing.forces_versions and getattr(view.sole, "connections", None) == ():
             await view.sole._connected_in_time(call)
         servers = [view.sole_registration(call.method.service)]
-        # Without the server's version, an optional rule that selects by version would wrongly be reported as ignored.
+        # While the server's version is unknown, a rule that selects by version cannot match, and `check_sole` would
+        # wrongly report it as ignored. Skip the check in that case, unless there is a forced rule to enforce.
         lacks_version = routing.uses_versions and not servers[0].version
         if routing.is_forced or not lacks_version:
             routing.check_sole(servers, call)

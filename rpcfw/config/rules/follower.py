@@ -88,7 +88,8 @@ class Follower:
         self.users = 0
         self._on_end = on_end
         self._ready: asyncio.Future[None] = loop.create_future()  # completes when `is_ready` is set
-        # An empty context keeps the task from retaining the call that started it. A simulated loop provides its own.
+        # An empty context keeps the task from retaining the call that started it. In a simulation, the context must
+        # still identify the host, so that the task stops when that host crashes. `SimLoop.own_context` provides that.
         context = getattr(loop, "own_context", contextvars.Context)()
         self._timer = loop.call_later(FIRST_READ_S, self._time_out, context=context)
         self._task = loop.create_task(self._run(sources, given), name="rpcfw rules", context=context)

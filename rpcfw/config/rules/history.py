@@ -111,7 +111,8 @@ class _History(msgspec.Struct):
     def confirm(self, own: Change) -> None:
         """Record this writer's change, unless another process has already recorded it.
 
-        `own.id` is the last ID at the time of the announcement, so only later entries can be the same change.
+        Another process does so if it reads the source between the write and this confirmation. `own` has no ID of its
+        own yet: `own.id` is the history's `last_id` at the announcement, so such an entry has a higher ID.
         """
         if self.announced and (self.announced.time, self.announced.author) == (own.time, own.author):
             self.announced = None
@@ -166,10 +167,11 @@ async def reconcile_history(source: Source) -> _History:
 
 async def update_recorded(source: Source, edit: Edit, author: str) -> None:
     """Apply an edit and record it. If only the history fails, log a warning."""
-    # Only the author is known so far. `change` fills in the rule, and the announcement sets the ID and the time.
+    # The history entry for this edit. The rule and its values depend on the document, so `apply_edit` fills them in
+    # each time it runs. The ID and the time are set when the change is announced below.
     own = Change(id=0, time=0, author=author, target="", kind="", key=None, previous=None, value=None)
 
-    def change(document: dict[str, Any]) -> dict[str, Any]:
+    def apply_edit(document: dict[str, Any]) -> dict[str, Any]:
         """Return the edited document, and describe the edit in `own`."""
         changed, (own.target, own.kind, own.key) = edit(document)
         own.previous = stored_rules(document, source, own.target).get(own.rule)
@@ -177,7 +179,7 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
         return changed
 
     if (history_source := _history_source(source)) is None:
-        return await source.update(change)
+        return await source.update(apply_edit)
 
     def confirm(stored: dict[str, Any]) -> dict[str, Any]:
         history = _parse(stored, history_source)
@@ -188,11 +190,11 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
     document = await peek(source)
     retained = None if document else await read_retained(source)
     # Skip an edit that changes nothing. For a lost source, continue, so that the loss is reported below.
-    if change(document) == document and not retained:
+    if apply_edit(document) == document and not retained:
         return None
     if damage := await _describe_damage(source, history_source, document):
         if retained:
-            # Replace the general advice, which follows the semicolon.
+            # `damage` has the form "problem; advice". Recorded rules can be restored, so give that advice instead.
             damage = f"{damage.partition(';')[0]}; {retained.advice}"
         raise ConfigError(source.name, "", f"processes keep its rules, because the {damage}")
     is_announced = False
@@ -205,13 +207,13 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
                 await asyncio.sleep(0.02)
                 continue
             document = await peek(source)
-            change(document)  # a dry run, which updates `own` for the announcement
+            apply_edit(document)  # a dry run, which updates `own` for the announcement
             history.record_differences(stored_rules(document, source))
             own.id = history.last_id
             own.time = time.time()
             history.announced = own
             is_announced = await _compare_and_swap(history_source, stored, history)
-    await source.update(change)
+    await source.update(apply_edit)
     if is_announced:
         async with _best_effort(history_source, source):
             await history_source.update(confirm)
@@ -267,11 +269,12 @@ async def peek(source: Source) -> dict[str, Any]:
 
 
 async def _describe_damage(source: Source, history_source: Source, document: dict[str, Any]) -> str:
-    """Describe the damage if a source is known to be lost, emptied or cut. Its readers ignore such a version.
+    """Return "problem; advice" if a source is known to be lost, emptied or truncated, or else "".
 
-    `document` comes from `peek` or `read`, and is normally empty for a lost source. However, if this process read a
-    file before it was deleted or emptied, `peek` returns the earlier contents. An edit then writes those contents back,
-    so no damage is reported.
+    Running processes ignore a damaged source and keep their rules, so it must not be edited or recorded as a change.
+
+    `document` is the result of `peek` or `read`. If this process read a file before it was deleted or emptied, `peek`
+    still returns the earlier contents. That does not count as damage, because an edit writes those contents back.
     """
     if isinstance(source, StoreSource):
         if not document and await _is_retained(source, history_source):
@@ -293,7 +296,8 @@ async def _is_retained(source: StoreSource, history_source: Source) -> bool:
     with contextlib.suppress(ConfigError, StoreUnavailable):
         if await source._get() is not None:
             return False
-        # Restore into a clone of the source, because otherwise an edit would start from the stale local copy.
+        # Only check whether a local copy exists. `restore` also loads it into the source that it receives, so pass a
+        # throwaway clone. Otherwise, a later edit would start from the stale copy.
         if Copy(source, "rules").restore(copy.copy(source)):
             return True
         history = _parse(await peek(history_source), history_source)

@@ -60,6 +60,7 @@ class NotLeader(Exception):
         if is_leaving:
             message = f"{node} is transferring leadership to {leader}; send the request to {leader}"
         elif leader == node:
+            # `Leadership.propose` passes its own node as `leader` if it is elected but does not accept commands yet.
             message = f"{node} is still initializing a new cluster; retry after a majority of the members have joined"
         else:
             message = f"{node} is not the leader; " + (

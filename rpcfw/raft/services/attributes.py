@@ -30,9 +30,10 @@ _KEEP_S = 30 * 24 * 3600
 
 
 class Origin(NamedTuple):
-    """A column's type, and the Unix time at which a member added it or changed its type, or 0.
+    """A column's type (`layout`), and the Unix time at which a member added or retyped the column (`since`).
 
-    Members are upgraded at different points in the log, so only values of the same origin must be equal.
+    `since` is 0 if the column has had this type from the start. Members are upgraded at different points in the log, so
+    their values in a new column may differ. They therefore only compare columns whose origins are equal.
     """
 
     layout: str
@@ -70,11 +71,13 @@ class Attributes:
         types: the declared type of each attribute.
         origins: the origin of each column, by its path.
         removed: the stored attributes that this version lacks.
-        stale: the attributes for which another member may have a newer value, because only this version or only the
-            last loaded snapshot's version declares them. Each maps to the last log entry that its value reflects, or 0.
+        stale: the attributes that were added or removed since the last loaded snapshot. A member that runs another
+            version may have newer values, which `repair` then copies. Each name maps to the last log entry that its
+            value here reflects, or to 0 if it has its initial value.
         needs_snapshot: whether `Checkpoints` should take a snapshot, for example because the last loaded one has other
             attributes or types.
-        is_lenient: whether a snapshot may differ from the state.
+        is_lenient: whether to encode a state even if loading it would not restore every value exactly. `ServiceMachine`
+            sets this for `salvage(force=True)`, which recovers as much as possible from a lost cluster.
     """
 
     def __init__(self, cls: type) -> None:
@@ -99,7 +102,10 @@ class Attributes:
             check_restored(f"{cls.__name__}.{name}", getattr(self.instance, name), restored, seen)
 
     def columns(self, name: str) -> dict[int, str]:
-        """Return the paths of an attribute's columns, by a number that also identifies their origin."""
+        """Return the paths of an attribute's columns, keyed by a checksum of the path and its `Origin`.
+
+        A `CompareState` entry lists these keys, so that members only compare columns of the same origin.
+        """
         paths = [column.path for column in self.layouts.get(name, ())]
         return {zlib.crc32(msgspec.msgpack.encode((path, self.origins[path]))): path for path in paths}
 
@@ -217,14 +223,18 @@ class Attributes:
                 is_same = stored.layout == column.kind and name not in self.stale
                 self.origins[column.path] = stored if is_same else Origin(column.kind, now)
         self._warn_about_removed_fields(notes.origins)
+        # Keep the attributes that this version lacks, in case of a rollback. One that is not in `notes.kept` has just
+        # been removed, so its value is current as of `applied`, and its retention period starts now.
         for name, encoded in unknown.items():
-            number, expires_at = notes.kept.get(name, (applied, now + _KEEP_S))
+            last_entry, expires_at = notes.kept.get(name, (applied, now + _KEEP_S))
             # This member may already keep a more recent value than the one in the snapshot.
-            if name not in self.removed or number >= self.removed[name].last_entry:
-                self.removed[name] = RemovedAttribute(number, expires_at, encoded)
+            if name not in self.removed or last_entry >= self.removed[name].last_entry:
+                self.removed[name] = RemovedAttribute(last_entry, expires_at, encoded)
             if name not in notes.kept:
                 # The snapshot's version still had this attribute, so another member may have a more recent value.
-                self.stale[name] = number
+                self.stale[name] = last_entry
+        # Origins are only stored in snapshots. Without a new one, a restart would give the changed columns another
+        # `since`, and they would no longer be compared with those of members that have copied this state.
         self.needs_snapshot = self.origins != notes.origins
 
     def _warn_about_removed_fields(self, stored_origins: dict[str, Origin]) -> None:

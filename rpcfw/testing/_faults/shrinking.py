@@ -46,7 +46,8 @@ def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], *, attempts: i
     faults = _fewest(schedule.faults, oracle)
     for index in range(len(faults)):
         faults = _with_fewer_hosts(faults, index, oracle)
-    # Repeat until nothing changes: if one fault only has to outlast another, shortening that one helps both.
+    # Repeat until nothing changes. If the failure requires fault A to outlast fault B, then A can be shortened further
+    # once B has been shortened.
     while True:
         previous = faults
         for index in range(len(faults)):

@@ -106,9 +106,10 @@ def narrower(node: Node) -> Convert:
 
 
 def scalars_fixer(node: Node) -> Convert:
-    """Return a `narrower` that also applies `scalar_fixer` at every depth, and keeps overriding subclasses.
+    """Return a `narrower` that also converts every scalar in a value to its declared type.
 
-    Use it for a copy that is decoded again, because the decoder may reject a scalar of the wrong class.
+    Use it for a value that is encoded and then decoded again, because a `Decimal` in a `float` field would fail to
+    decode. An instance of a model's subclass keeps its class if that overrides a method that the serializers call.
     """
     return _Conformer(validates=False, keeps_subclasses=True, fixes_scalars=True).of(node)
 
@@ -129,7 +130,8 @@ def scalar_fixer(node: Node) -> Convert:
     A program can store anything in an instance, such as a float in a `Decimal` field, but JSON must have the form that
     the declared type promises.
     """
-    # Do not convert to `bytes`, for which msgspec would read a string as base64, or to `object`, as for a Literal.
+    # Two kinds of members are not conversion targets. For a binary type, msgspec would read a string as base64. A
+    # Literal has `object` as its `cls`, so there is no class to convert to.
     members = [member for member in node.members if member.cls not in _BINARY and member.cls is not object]
     accepted = {cls for member in node.members for cls in SCALARS.get(member.cls, (member.cls,))}
     choices = [member for member in node.members if isinstance(member, Choice)]
@@ -179,8 +181,8 @@ class _Conformer(Walker):
 
     Attributes:
         validates: Whether the value is validated instead of trusted.
-        runs_outer_validators: Whether validation includes the `Annotated` validators around classes and opaque types.
-            This is set for the fields of a stand-in.
+        runs_outer_validators: Whether `check` runs for a type such as ``Annotated[User, AfterValidator(check)]``. This
+            is set for the fields of a stand-in. It has no effect on the types that `_whole_validator` handles.
         keeps_subclasses: Whether a model keeps a subclass that overrides the methods that its serializers use.
         fixes_scalars: Whether `scalar_fixer` is applied inside instances.
     """
@@ -354,7 +356,8 @@ def _whole_validator(node: Node) -> Convert:
     validate = explained(node, converter_of(node, BUILT_IN))
     keeps_secrets = holds_secrets(node)
     is_list = isinstance(node, Items) and node.cls is list and not node.wrapped
-    # This is `{int}` for `list[int]`, and empty unless the type is a list of one class.
+    # A `list[int]` that only holds exact ints needs no validation. This set is then `{int}`. It is empty, which
+    # disables the shortcut, unless the type is a list of one class.
     item_classes = {item.declared for item in node.children if is_list and isinstance(item.declared, type)}
 
     def convert(value: object) -> object:
@@ -362,6 +365,8 @@ def _whole_validator(node: Node) -> Convert:
             return value
         if item_classes and type(value) is list and set(map(type, value)) <= item_classes:
             return value
+        # The value may contain a model, such as one that is passed for a `dict[str, int]`. `as_data` marks the model's
+        # unset fields with a prefix on their names, which must not end up in the keys of that dict.
         return validate(without_marks(as_data(value, keeps_secrets=keeps_secrets), [node]))
 
     return convert
@@ -529,7 +534,7 @@ def _from_row(model: Record, row: object) -> object:
         if not class_kind_of(type(row)) or not all(hasattr(row, name) for name in required):
             raise
         # The row has all required fields, so try again with a dict. That also converts its values, such as a UUID for a
-        # `str` field.
+        # `str` field. There is only one retry, because `_needs_from_attributes` is false for a dict.
         return instance_maker(model)(given_fields(model, row))
     if not created.__pydantic_fields_set__:
         reject_unrelated(model, row)
@@ -543,8 +548,8 @@ class _ModelData(Walker):
     def of(self, node: Node) -> Convert:
         if _is_opaque(node):
             return same
-        # A `dict` without type arguments has no declared keys or values to convert. Only a dataclass or a model that is
-        # passed in its place must become a dict, which `unfit` below does.
+        # A bare `dict` declares no types for its keys and values, so there is nothing to descend into. `unfit` does not
+        # raise in this class: it converts a dataclass or a model to a dict, and returns other values unchanged.
         if isinstance(node, Entries) and not node.arguments:
             return functools.partial(self.unfit, "a dict")
         if isinstance(node, _HAS_PARTS):

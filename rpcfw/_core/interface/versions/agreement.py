@@ -57,7 +57,9 @@ def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
     sent = [*comparison.parameters(_not_streamed(server), _not_streamed(client), Owner("", "parameter"))]
     for theirs, ours in zip(_streamed(server), _streamed(client), strict=True):
         sent += comparison.types(theirs["type"], ours["type"], ours["name"])
-    # Two result types are incompatible if None is their only common value, as with `int | None` and `str | None`.
+    # Suppose that the two versions of `Gift` are incompatible. A `Gift | None` parameter is still usable, because the
+    # caller can choose to pass None. The caller cannot choose the result, so a method that returns `Gift | None` is
+    # rejected before it runs.
     received = [*comparison.types(server["result"], client["result"], "the result", counts_shared_none=False)]
     known = {error["name"]: error["type"] for error in client["raises"]}
     for error in server["raises"]:

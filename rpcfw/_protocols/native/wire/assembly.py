@@ -123,8 +123,8 @@ class Assemblies:
         # Unless the whole body was reserved up front, each chunk must reserve its own memory.
         if body is None or not (body.preallocated_bytes or self._reserve(assembly, length)):
             return lazy_buffer(length), 0  # the message is discarded, so read into a throwaway buffer
-        # The first bytes of the message may be stored in `body.head`, in which case `body.view` starts after them.
-        # `start` is then negative for the first chunk, whose bytes in `head` are skipped.
+        # If a message ends in a large binary value, `body.view` may hold only that value. The bytes before it are
+        # already in `body.head`. With a head of 5 bytes, `start` is -5 for the first chunk, so 5 bytes are skipped.
         start = assembly.filled - len(body.head)
         skipped = max(0, -start)
         return body.view[start + skipped : start + length], skipped
