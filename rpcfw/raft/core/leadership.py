@@ -153,7 +153,7 @@ class Leadership:
 
     def flush(self) -> None:
         """Send each follower the log entries it is missing, unless too many messages are still unacknowledged."""
-        if self._reads.needs_round and self._knows_commit:
+        if self._reads.wants_round and self._knows_commit:
             self._begin_round()
         replica, last = self._replica, self._replica.log.last_index
         for peer, progress in self.progress.items():

@@ -24,7 +24,7 @@ class ReadQueue:
         self._waiting.append(ticket)
 
     @property
-    def needs_round(self) -> bool:
+    def wants_round(self) -> bool:
         """Whether the leader should send heartbeats now to confirm its leadership for the queued reads."""
         return bool(self._waiting) and not self._rounds
 
