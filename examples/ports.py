@@ -6,6 +6,7 @@ Other servers should listen on port 0 and report the port they were assigned.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import random
 import socket
 
@@ -18,7 +19,8 @@ def free_port() -> int:
 
     The server must set ``SO_REUSEADDR``, as most servers do. Raises OSError if no port is free.
     """
-    for port in random.SystemRandom().sample(_PORTS, len(_PORTS)):
+    start = random.SystemRandom().randrange(len(_PORTS))
+    for port in itertools.chain(_PORTS[start:], _PORTS[:start]):
         with contextlib.suppress(OSError):
             _reserve(port)
             return port
