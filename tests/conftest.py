@@ -7,6 +7,7 @@ The leak check follows trio's nursery rule: every task that a test starts must e
 from __future__ import annotations
 
 import asyncio
+import atexit
 import faulthandler
 import gc
 import os
@@ -135,8 +136,9 @@ def implied_markers(item: pytest.Item) -> Iterator[str]:
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """Close the duplicate of stderr."""
+    """Close the duplicate of stderr, and skip the interpreter's garbage collections at exit, which take seconds."""
     os.close(config.stash[real_stderr])
+    atexit.register(gc.freeze)  # pytest runs its own collection before that, to report leaked resources
 
 
 @pytest.hookimpl(trylast=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import gc
 import os
 import queue
 import re
@@ -368,6 +369,7 @@ def rpcfw(monkeypatch: pytest.MonkeyPatch) -> Rpcfw:
 
     def run(*arguments: str, stdin: str = "", **environment: str) -> Done:
         result = CliRunner().invoke(app, arguments, input=stdin, env=environment, prog_name="rpcfw")
+        gc.unfreeze()  # `bench` and `run` freeze all objects, and each later simulation would have to count them
         if result.exception is not None and not isinstance(result.exception, SystemExit):
             raise result.exception
         return Done(result.exit_code, result.stdout, result.stderr)

@@ -27,7 +27,7 @@ async def test_every_protocol_gets_the_same_article_and_the_same_guard(conduit):
     url = conduit.protocols[0].endpoints[0]
     async with (
         rpcfw.connect(conduit.endpoint) as client,
-        httpx.AsyncClient(base_url=url, trust_env=False) as web,
+        httpx.AsyncClient(base_url=url, trust_env=False, verify=False) as web,
     ):
         headers, stubs = {}, {}
         for name in ("ada", "bob"):

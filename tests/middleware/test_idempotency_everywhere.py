@@ -111,7 +111,9 @@ async def connect(server, scheme="tcp", **options):
 
 
 def browser(server):
-    return httpx.AsyncClient(base_url=f"http://127.0.0.1:{server.endpoint.port}", trust_env=False, timeout=60)
+    return httpx.AsyncClient(
+        base_url=f"http://127.0.0.1:{server.endpoint.port}", trust_env=False, timeout=60, verify=False
+    )
 
 
 def rejected():

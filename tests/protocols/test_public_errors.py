@@ -52,7 +52,9 @@ def serve(**options):
 
 async def public_text(server, protocol, name, arguments=None, headers=TOKEN):
     """Return the whole response that a caller without rpcfw receives."""
-    async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{server.endpoint.port}", headers=headers) as web:
+    async with httpx.AsyncClient(
+        base_url=f"http://127.0.0.1:{server.endpoint.port}", headers=headers, verify=False
+    ) as web:
         if protocol == "mcp":
             path, body, own = mcp.tool_call(name, arguments or {})
             return (await web.post(path, content=body, headers=own)).text

@@ -53,7 +53,7 @@ async def items_of(service, scheme, middleware=()):
     async with rpcfw.serve(service, protocols=[Http(), Grpc()], middleware=middleware) as server:
         url = f"{scheme}://127.0.0.1:{server.endpoint.port}"
         if scheme == "http":
-            async with httpx.AsyncClient(trust_env=False) as web:
+            async with httpx.AsyncClient(trust_env=False, verify=False) as web:
                 lines = (await web.post(f"{url}/Shop/run", json={})).text.splitlines()
             records = [pydantic.TypeAdapter(dict).validate_json(line) for line in lines]
             return [each["result"] if "result" in each else each["error"]["code"] for each in records]
@@ -282,7 +282,9 @@ async def test_head_has_the_status_of_get(accept, declares):
 
     async with (
         rpcfw.serve(Feed(), protocols=[http := Http()]),
-        httpx.AsyncClient(base_url=http.endpoints[0], trust_env=False, headers={"accept": accept}) as web,
+        httpx.AsyncClient(
+            base_url=http.endpoints[0], trust_env=False, headers={"accept": accept}, verify=False
+        ) as web,
     ):
         assert [(await web.head(f"/feeds/{name}")).status_code for name in ("ada", "eve")] == [200, 403]
 

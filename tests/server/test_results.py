@@ -52,7 +52,7 @@ async def call(service, scheme="tcp", middleware=()):
     async with rpcfw.serve(service, protocols=[Http(), Grpc()], middleware=middleware) as server:
         url = f"{scheme}://127.0.0.1:{server.endpoint.port}"
         if scheme == "http":
-            async with httpx.AsyncClient(trust_env=False) as web:
+            async with httpx.AsyncClient(trust_env=False, verify=False) as web:
                 headers = {"Idempotency-Key": "one"} if has_keys else {}
                 return (await web.post(f"{url}/Shop/run", json={}, headers=headers)).json()
         async with rpcfw.connect(url, middleware=[IdempotencyKeys()] if has_keys else []) as client:

@@ -309,12 +309,15 @@ runs = []
 
 
 def method_for(name, prefix):
+    # rpcfw searches the objects that a generated method refers to, so referring to all of RESULTS would be slow.
+    declared, result = RESULTS[name]
+
     def method(self):
         runs.append(name)
-        return RESULTS[name][1]
+        return result
 
     method.__name__, method.__qualname__ = f"{prefix}_{name}", f"Results.{prefix}_{name}"
-    method.__annotations__ = {"return": RESULTS[name][0]}
+    method.__annotations__ = {"return": declared}
     return method
 
 
@@ -341,7 +344,7 @@ async def test_a_replayed_result_has_the_json_of_the_first():
     runs.clear()
     async with (
         rpcfw.serve(Replayed(), protocols=[http := Http()], middleware=[IdempotencyCache()]),
-        httpx.AsyncClient(base_url=http.endpoints[0], trust_env=False) as web,
+        httpx.AsyncClient(base_url=http.endpoints[0], trust_env=False, verify=False) as web,
     ):
         first, replayed = await bodies_of(web, "local"), await bodies_of(web, "local")
     assert runs == [*RESULTS]
@@ -352,6 +355,6 @@ async def test_a_replayed_result_has_the_json_of_the_first():
 async def test_a_result_from_another_process_has_the_json_of_a_local_one():
     async with (
         rpcfw.serve(Results(), protocols=[http := Http()]),
-        httpx.AsyncClient(base_url=http.endpoints[0], timeout=120, trust_env=False) as web,
+        httpx.AsyncClient(base_url=http.endpoints[0], timeout=120, trust_env=False, verify=False) as web,
     ):
         assert await bodies_of(web, "pooled") == await bodies_of(web, "local")

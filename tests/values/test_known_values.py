@@ -53,7 +53,9 @@ async def serving(declared, result=None):
                 rpcfw.connect(f"{scheme}://127.0.0.1:{server.endpoint.port}")
             )
             stubs[scheme] = client.stub(Values)
-        web = httpx.AsyncClient(base_url=http.endpoints[0], headers={"content-type": "application/json"})
+        web = httpx.AsyncClient(
+            base_url=http.endpoints[0], headers={"content-type": "application/json"}, verify=False
+        )
         yield stubs, await stack.enter_async_context(web), received
 
 
@@ -342,7 +344,7 @@ async def test_a_declared_error_has_only_declared_and_serialized_values(declared
     http = Http()
     async with (
         rpcfw.serve(Accounts(), protocols=[http]),
-        httpx.AsyncClient(base_url=http.endpoints[0]) as web,
+        httpx.AsyncClient(base_url=http.endpoints[0], verify=False) as web,
     ):
         response = await web.post("/Accounts/add")
     assert response.json()["message"] == message
@@ -381,7 +383,10 @@ async def test_an_upload_over_http_runs_the_validators_of_its_chunks():
             return len([chunk async for chunk in chunks])
 
     http = Http()
-    async with rpcfw.serve(Files(), protocols=[http]), httpx.AsyncClient(base_url=http.endpoints[0]) as web:
+    async with (
+        rpcfw.serve(Files(), protocols=[http]),
+        httpx.AsyncClient(base_url=http.endpoints[0], verify=False) as web,
+    ):
         assert [(await web.post("/Files/put", content=body)).status_code for body in (b"abcd", b"abc")] == [
             200,
             400,
@@ -719,7 +724,10 @@ async def test_an_http_upload_is_split_at_the_declared_length_of_its_chunks(limi
             return b"".join([chunk async for chunk in chunks]).decode()
 
     http = Http()
-    async with rpcfw.serve(Files(), protocols=[http]), httpx.AsyncClient(base_url=http.endpoints[0]) as web:
+    async with (
+        rpcfw.serve(Files(), protocols=[http]),
+        httpx.AsyncClient(base_url=http.endpoints[0], verify=False) as web,
+    ):
         headers = {"content-type": "application/octet-stream"}
         assert (await web.post("/Files/put", content=b"0123456789", headers=headers)).json() == "0123456789"
 
@@ -940,7 +948,7 @@ class Copies:
 async def test_the_message_limits_do_not_apply_to_the_copy_for_a_process():
     async with (
         rpcfw.serve(Copies(), protocols=[http := Http()]),
-        httpx.AsyncClient(base_url=http.endpoints[0], timeout=120) as web,
+        httpx.AsyncClient(base_url=http.endpoints[0], timeout=120, verify=False) as web,
     ):
         assert (await web.post("/Copies/first", json={"rows": [{}] * 20_000})).json() == 20_000
 

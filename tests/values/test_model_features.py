@@ -70,7 +70,9 @@ class Invoice(sqlmodel.SQLModel, table=True):
 async def http_client(service, **options):
     async with (
         rpcfw.serve(service, listen="tcp://127.0.0.1:0", protocols=[Http()], **options) as server,
-        httpx.AsyncClient(base_url=f"http://127.0.0.1:{server.endpoint.port}", trust_env=False) as client,
+        httpx.AsyncClient(
+            base_url=f"http://127.0.0.1:{server.endpoint.port}", trust_env=False, verify=False
+        ) as client,
     ):
         yield client
 

@@ -385,7 +385,7 @@ async def test_a_secret_whose_mask_is_invalid_can_be_replayed():
     http = Http()
     async with (
         rpcfw.serve(service(), protocols=[http], middleware=[IdempotencyCache()]),
-        httpx.AsyncClient(base_url=http.endpoints[0], headers={"Idempotency-Key": "k"}) as web,
+        httpx.AsyncClient(base_url=http.endpoints[0], headers={"Idempotency-Key": "k"}, verify=False) as web,
     ):
         for _ in range(2):
             reply = await web.post("/Echo/echo", json={"value": {"secret": "x" * 12}})
@@ -425,7 +425,9 @@ async def test_a_replayed_result_may_exceed_the_limits_for_received_messages():
     http = Http()
     async with (
         rpcfw.serve(service(), protocols=[http], middleware=[IdempotencyCache()]),
-        httpx.AsyncClient(base_url=http.endpoints[0], headers={"Idempotency-Key": "k"}, timeout=60) as web,
+        httpx.AsyncClient(
+            base_url=http.endpoints[0], headers={"Idempotency-Key": "k"}, timeout=60, verify=False
+        ) as web,
     ):
         replies = [await web.post("/Echo/echo", json={"value": {}}) for _ in range(2)]
     assert [reply.status_code for reply in replies] == [200, 200]
@@ -523,7 +525,7 @@ class Both:
 async def test_in_process_returns_the_same_json_as_a_thread():
     async with (
         rpcfw.serve(Both(), protocols=[http := Http()]),
-        httpx.AsyncClient(base_url=http.endpoints[0], timeout=120) as web,
+        httpx.AsyncClient(base_url=http.endpoints[0], timeout=120, verify=False) as web,
     ):
         local, pooled = [await web.post(f"/Both/{name}") for name in ("local", "pooled")]
     assert pooled.text == local.raise_for_status().text

@@ -56,10 +56,10 @@ async def test_the_other_protocols_are_only_served_at_the_other_addresses():
         assert await count_at(f"tcp://{shared}") == 3
         with pytest.raises(rpcfw.RpcError):
             await count_at(f"tcp://{only_grpc}")
-        async with httpx.AsyncClient(timeout=None) as web:
+        async with httpx.AsyncClient(timeout=None, verify=False) as web:
             with pytest.raises(httpx.TransportError):
                 await web.post(f"http://{only_grpc}/shop.Stock/count", json={})
-        async with httpx.AsyncClient(http1=False, http2=True, timeout=None) as web:
+        async with httpx.AsyncClient(http1=False, http2=True, timeout=None, verify=False) as web:
             for method, content_type, body in [
                 ("count", "application/json", b"{}"),
                 ("Count", "application/json", b"{}"),
@@ -132,7 +132,7 @@ async def test_reflection_is_off_for_every_protocol_on_the_port(order):
     async with (
         rpcfw.serve(Stock(), protocols=[Grpc(reflection=False), shared, separate][::order]) as server,
         rpcfw.connect(server.endpoint) as client,
-        httpx.AsyncClient(timeout=None) as web,
+        httpx.AsyncClient(timeout=None, verify=False) as web,
     ):
         with pytest.raises(rpcfw.RpcError, match="UNIMPLEMENTED"):
             await client.stub(rpcfw.Reflection).describe("shop.Stock")

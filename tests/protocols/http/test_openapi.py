@@ -40,7 +40,7 @@ async def serving(service, *middleware, **options):
         rpcfw.serve(
             service, protocols=[http], middleware=middleware or [Login(lambda call: Principal("ada"))]
         ),
-        httpx.AsyncClient(base_url=http.endpoints[0], trust_env=False) as web,
+        httpx.AsyncClient(base_url=http.endpoints[0], trust_env=False, verify=False) as web,
     ):
         yield web
 

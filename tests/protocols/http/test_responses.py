@@ -90,7 +90,9 @@ async def web(request):
         transport = httpx.AsyncHTTPTransport(http1=request.param == "1.1", http2=True, verify=False)
     async with running:
         url = "http://localhost" if request.param == "asgi" else protocol.endpoints[0]
-        async with httpx.AsyncClient(transport=transport, base_url=url, trust_env=False) as client:
+        async with httpx.AsyncClient(
+            transport=transport, base_url=url, trust_env=False, verify=False
+        ) as client:
             yield client
 
 
