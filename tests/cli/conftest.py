@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import gc
 import os
 import queue
 import re
@@ -362,14 +361,16 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.fixture
-def rpcfw(monkeypatch: pytest.MonkeyPatch) -> Rpcfw:
-    """Runs a command to its end, in this process."""
+def rpcfw(monkeypatch: pytest.MonkeyPatch, small_heap: None) -> Rpcfw:
+    """Runs a command to its end, in this process.
+
+    `bench` collects garbage and then freezes all objects. `small_heap` shortens the collection and undoes the freeze.
+    """
     monkeypatch.setenv("COLUMNS", "100")
     monkeypatch.setenv("TERMINAL_WIDTH", "100")
 
     def run(*arguments: str, stdin: str = "", **environment: str) -> Done:
         result = CliRunner().invoke(app, arguments, input=stdin, env=environment, prog_name="rpcfw")
-        gc.unfreeze()  # `bench` and `run` freeze all objects, and each later simulation would have to count them
         if result.exception is not None and not isinstance(result.exception, SystemExit):
             raise result.exception
         return Done(result.exit_code, result.stdout, result.stderr)
