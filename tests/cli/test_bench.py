@@ -19,6 +19,8 @@ from rpcfw._cli.bench.report import BenchReport
 from rpcfw._cli.bench.results import Results
 from tests.cli.conftest import Done, Rpcfw, Start, processes
 
+pytestmark = pytest.mark.slow(check_warnings=True)
+
 COUNTER = """
 import asyncio, dataclasses
 from collections.abc import AsyncIterator

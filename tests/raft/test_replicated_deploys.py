@@ -19,6 +19,8 @@ from rpcfw.raft.services.replica import Replica
 from rpcfw.storage import FileStorage
 from rpcfw.testing import SimStorage, simulate
 
+pytestmark = pytest.mark.slow(check_warnings=True)
+
 NUMBERS = itertools.count()
 
 

@@ -21,6 +21,8 @@ from rpcfw.raft.services.state_machine import ServiceMachine
 from tests.raft.test_replicated_deploys import simulated
 from tests.raft.test_replicated_state import LEAVES, machine_of
 
+pytestmark = pytest.mark.slow(check_warnings=True)
+
 
 @dataclasses.dataclass
 class Refund:

@@ -25,6 +25,8 @@ from tests.seed import SEED
 from tests.transactions.shop import App, eventually
 from tests.transactions.test_command import command
 
+pytestmark = pytest.mark.slow(check_warnings=True)
+
 NUMBERS = tx.Topic("numbers", int)
 
 

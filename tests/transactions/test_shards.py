@@ -25,6 +25,8 @@ from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 from tests.seed import SEED
 from tests.transactions.shop import App, Order, Shop, eventually, raising
 
+pytestmark = pytest.mark.slow(check_warnings=True)
+
 
 @rpcfw.service
 class Cards:

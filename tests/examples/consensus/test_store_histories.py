@@ -27,6 +27,8 @@ from rpcfw.testing import (
 )
 from tests.examples.consensus.store_cluster import NAMES, connect, leader_of
 
+pytestmark = pytest.mark.slow
+
 
 async def do(history: History, client: str, store: Store, op: str, key: str, *args: Any) -> Any:
     """Run one operation and record its outcome. An error means no effect, unless reported as unknown."""

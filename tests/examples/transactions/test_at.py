@@ -28,6 +28,8 @@ from rpcfw.crash_points import crash_point
 from rpcfw.testing import Simulation, simulate
 from tests.sim.transactions.shop import URLS, World
 
+pytestmark = pytest.mark.slow
+
 
 @contextlib.asynccontextmanager
 async def in_memory(schema: Sequence[str]) -> AsyncIterator[SqliteDatabase]:

@@ -25,6 +25,8 @@ from examples.transactions.shop import two_phase as shop
 from rpcfw.testing import Simulation, simulate
 from tests.sim.transactions.shop import URLS, World
 
+pytestmark = pytest.mark.slow
+
 CALLS = Enlist("a", "shop.Stock/take"), Enlist("b", "shop.Accounts/pay")
 LOCKS = "SELECT locked, is_prepared FROM redo_records"
 
