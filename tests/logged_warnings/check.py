@@ -62,10 +62,7 @@ def _is_checked(test: pytest.Function) -> bool:
     markers = {marker.name for marker in test.iter_markers()}
     if "caplog" in test.fixturenames or markers & {"long", "integration"}:
         return False
-    if test.nodeid.startswith(PROGRAMS):
-        return True
-    # A test can have several `slow` markers, such as its module's and its own. Each of them must enable the check.
-    return all(marker.kwargs.get("check_warnings") for marker in test.iter_markers() if marker.name == "slow")
+    return "slow" not in markers or test.nodeid.startswith(PROGRAMS)
 
 
 @contextlib.contextmanager

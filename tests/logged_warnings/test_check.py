@@ -15,8 +15,8 @@ from tests.logged_warnings.check import checking_warnings
 ROOT = check.FOLDER.parents[1]
 
 
-def fake_test(nodeid="tests/test_a.py::test_b", markers=(), fixtures=(), **marker_options):
-    marks = [getattr(pytest.mark, name)(**marker_options) for name in markers]
+def fake_test(nodeid="tests/test_a.py::test_b", markers=(), fixtures=()):
+    marks = [getattr(pytest.mark, name) for name in markers]
     return types.SimpleNamespace(nodeid=nodeid, fixturenames=fixtures, iter_markers=lambda: marks)
 
 
@@ -33,7 +33,6 @@ def fails(test, logger="rpcfw.config", level=logging.WARNING) -> bool:
 def test_a_warning_fails_the_tests_that_do_not_expect_it(monkeypatch) -> None:
     assert fails(fake_test())
     assert fails(fake_test("tests/examples/test_a.py::test_b", markers=["slow"]))
-    assert fails(fake_test(markers=["slow"], check_warnings=True))
     assert not fails(fake_test(markers=["slow"]))
     assert not fails(fake_test(fixtures=["caplog"]))
     assert not fails(fake_test(), logger="asyncio")
