@@ -29,9 +29,9 @@ conduit: env-conduit ## serve the RealWorld API over REST, gRPC and the native p
 	@$(BIN)/rpcfw run examples.conduit.server:create $(or $(ARGS),--listen 127.0.0.1:7000)
 
 test: env-test ## the fast tests, in TESTERS=2 processes (ARGS='-k breaker' selects tests)
-	@$(PYTEST) $(ARGS)
-test-slow: env-test ## tests that take seconds each: processes, the command line, the manual
-	@$(PYTEST) -m 'slow and not long and not integration' $(ARGS)
+	@$(PYTEST) -m 'not (scenarios or slow or long or integration)' $(ARGS)
+test-slow: env-test ## tests that take seconds: failure scenarios, processes, the command line, the manual
+	@$(PYTEST) -m '(scenarios or slow) and not long and not integration' $(ARGS)
 test-integration: servers env-integration ## tests that need real servers, other programs or the type checkers
 	@$(PYTEST) -m 'integration and not long' $(ARGS)
 test-long: servers env-integration ## long simulations, further seeds and floods; without ARGS, also a sample of each sim-* and faults-* target

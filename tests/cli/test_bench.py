@@ -19,7 +19,7 @@ from rpcfw._cli.bench.report import BenchReport
 from rpcfw._cli.bench.results import Results
 from tests.cli.conftest import Done, Rpcfw, Start, processes
 
-pytestmark = pytest.mark.slow(check_warnings=True)
+pytestmark = pytest.mark.scenarios
 
 COUNTER = """
 import asyncio, dataclasses

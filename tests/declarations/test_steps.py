@@ -23,7 +23,7 @@ from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions._store import new_id, now_ms
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 
-pytestmark = pytest.mark.slow(check_warnings=True)
+pytestmark = pytest.mark.scenarios
 
 
 @rpcfw.service

@@ -19,7 +19,7 @@ from rpcfw.registry import is_registry_url, open_registry
 from rpcfw.testing import Host, Simulation, simulate
 from tests.naming.places import QUIET, Shop, Stock, serve_names
 
-pytestmark = pytest.mark.slow(check_warnings=True)
+pytestmark = pytest.mark.scenarios
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from rpcfw.testing._host import Main
 from rpcfw.testing.registry_contract import registration
 from tests.naming.places import QUIET, Shop, serve_names
 
-pytestmark = pytest.mark.slow(check_warnings=True)
+pytestmark = pytest.mark.scenarios
 
 SEEDS = pytest.mark.parametrize("seed", range(3))
 BOTH = "rpcfw://names1,names2"

@@ -19,7 +19,7 @@ from rpcfw.raft.services.replica import Replica
 from rpcfw.storage import FileStorage
 from rpcfw.testing import SimStorage, simulate
 
-pytestmark = pytest.mark.slow(check_warnings=True)
+pytestmark = pytest.mark.scenarios
 
 NUMBERS = itertools.count()
 

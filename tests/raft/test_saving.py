@@ -21,7 +21,7 @@ from rpcfw.raft.services.state_machine import ServiceMachine
 from tests.raft.test_replicated_deploys import simulated
 from tests.raft.test_replicated_state import LEAVES, machine_of
 
-pytestmark = pytest.mark.slow(check_warnings=True)
+pytestmark = pytest.mark.scenarios
 
 
 @dataclasses.dataclass

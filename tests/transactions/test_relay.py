@@ -25,7 +25,7 @@ from tests.seed import SEED
 from tests.transactions.shop import App, eventually
 from tests.transactions.test_command import command
 
-pytestmark = pytest.mark.slow(check_warnings=True)
+pytestmark = pytest.mark.scenarios
 
 NUMBERS = tx.Topic("numbers", int)
 

@@ -25,7 +25,7 @@ from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 from tests.seed import SEED
 from tests.transactions.shop import App, Order, Shop, eventually, raising
 
-pytestmark = pytest.mark.slow(check_warnings=True)
+pytestmark = pytest.mark.scenarios
 
 
 @rpcfw.service

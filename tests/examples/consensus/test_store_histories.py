@@ -27,7 +27,7 @@ from rpcfw.testing import (
 )
 from tests.examples.consensus.store_cluster import NAMES, connect, leader_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.scenarios
 
 
 async def do(history: History, client: str, store: Store, op: str, key: str, *args: Any) -> Any:

@@ -28,7 +28,7 @@ from rpcfw.crash_points import crash_point
 from rpcfw.testing import Simulation, simulate
 from tests.sim.transactions.shop import URLS, World
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.scenarios
 
 
 @contextlib.asynccontextmanager

@@ -34,7 +34,7 @@ from rpcfw.testing.sqlite import connect
 from tests.examples.transactions.database_servers import SERVERS, DatabaseServer
 from tests.sim.transactions.shop import URLS, World
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.scenarios
 
 CANCEL = "tcc-1", "a", "tcc.Stock/reserve", "cancel"
 

@@ -25,7 +25,7 @@ from examples.transactions.shop import two_phase as shop
 from rpcfw.testing import Simulation, simulate
 from tests.sim.transactions.shop import URLS, World
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.scenarios
 
 CALLS = Enlist("a", "shop.Stock/take"), Enlist("b", "shop.Accounts/pay")
 LOCKS = "SELECT locked, is_prepared FROM redo_records"
