@@ -210,7 +210,9 @@ class Cluster(RetryableHandler):
             return None
         peer = self._peers.get(endpoint.address)
         if peer is None:
-            peer = Peer(endpoint, self.options, self._shared, self._transports, self._peer_changed)
+            peer = Peer(
+                endpoint, self.options, self._shared, self._transports, self._peer_changed, self._silence
+            )
             self._peers[endpoint.address] = peer
             self._silence.start(peer.context)
         peer.uses += 1
@@ -319,7 +321,7 @@ class Cluster(RetryableHandler):
             )
 
     def _check_peers(self, now: float, late_s: float) -> None:
-        """Check whether each server is responding, and emit an event if that has changed.
+        """Check whether each server is responding.
 
         If this process was just paused, `late_s` is the length of the pause in seconds.
         """
@@ -327,15 +329,7 @@ class Cluster(RetryableHandler):
             for node in self.nodes:
                 node.paused(now)
         for peer in list(self._peers.values()):
-            was_stalled = peer.stalled
             peer.check(now, late_s)
-            if peer.stalled != was_stalled:
-                why = "responding again" if was_stalled else "not responding; routing calls to other nodes"
-                self._peer_changed(peer, ClusterEvent(now, EventKind.STALLED, peer.address, "", why))
-            elif was_stalled:
-                # The peer is still stalled, and calls that were being sent or were queued may have reached it since the
-                # last check. Notify the pools again, so that they move these calls to other nodes.
-                self._peer_changed(peer, None)
 
     def _peer_changed(self, peer: Peer, event: ClusterEvent | None) -> None:
         """Update each service's available nodes after a server's state changed, and emit `event` if given."""

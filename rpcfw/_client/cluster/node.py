@@ -292,7 +292,7 @@ class Node:
 
     def failed(self, begun: float, error: BaseException, passed: Passed) -> None:
         """Record a failed or cancelled call in the node's statistics and circuit breakers."""
-        failed = self._is_node_failure(error)
+        failed = self._is_node_failure(error, begun)
         now, statistics = self.now(), self.statistics
         statistics.in_flight -= 1
         for breaker, ticket in passed:
@@ -301,6 +301,8 @@ class Node:
             self._count_failure(now, now - begun)
         elif failed is False:
             # The error is not the node's fault, as with an invalid argument, so it counts as a success.
+            if self.is_untimed:
+                begun = self.counted_from(begun, now)
             statistics.succeeded(now, now - begun)
 
     def _enter_method(self, call: Call, now: float, passed: Passed) -> Passed:
@@ -345,7 +347,7 @@ class Node:
 
         breaker.on_change(changed)
 
-    def _is_node_failure(self, error: BaseException) -> bool | None:
+    def _is_node_failure(self, error: BaseException, begun: float) -> bool | None:
         """Return whether an error counts as a node failure, or None if the error should be ignored.
 
         Also sets the `endpoint` of an `RpcError` to this node's address, unless it is already set.
@@ -364,12 +366,18 @@ class Node:
                 return None  # the node is healthy and did not run the call
             if error.executed is False and error.origin is not Origin.REMOTE:
                 return None  # the call never reached the server, and the peer tracks reachability
+            if error.code is Code.DEADLINE_EXCEEDED and self._was_mostly_paused(begun):
+                return None  # the client used up the time itself
             if error.code is Code.UNAVAILABLE and error.origin is Origin.CONNECTION and not self.peer.up:
                 # A lost connection counts as one failure, regardless of the number of calls in progress.
                 if self._last_counted_loss == self.peer.losses:
                     return None
                 self._last_counted_loss = self.peer.losses
         return self._options.is_failure(error)
+
+    def _was_mostly_paused(self, since: float) -> bool:
+        """Return whether this process has been paused or blocked for more than half of the time since `since`."""
+        return self.peer.watch.paused_s(since) > (self.now() - since) / 2
 
     def _count_failure(self, now: float, latency_s: float) -> None:
         """Record a failed call in the node's statistics, and report it to outlier detection."""
@@ -430,7 +438,7 @@ class StreamedCall:
         elif isinstance(error, GeneratorExit):
             failed = None
         else:
-            failed = node._is_node_failure(error)
+            failed = node._is_node_failure(error, self._begun)
         if self._first_item_s is None:
             self.began(failed)
         now, statistics = node.now(), node.statistics

@@ -17,9 +17,10 @@ from rpcfw._client.channels import Services, channel_to
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.pacing import RetryPacers
-from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, Silence
+from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, Silence, SilenceWatch
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.runtime.backoff import Backoff
+from rpcfw._core.runtime.peer_timer import PeerTimer
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw._protocols.native.client.channel import Channel
@@ -33,6 +34,8 @@ logger = get_logger("rpcfw.cluster")
 
 _LOAD_METRICS = ("running", "lag_s", "uptime_s", "ping_s")
 _SHORTEST_WAIT_S = 0.001
+_LAST_CHANCE_S = 0.016
+"""The extra time for an overdue ping. As a `PeerTimer`, it lets a busy event loop send the ping and read the answer."""
 # The same backoff as for failed attempts in `native/client/connector.py`.
 _BACKOFF_FACTOR = 1.6
 _MIN_JITTER, _MAX_JITTER = 0.8, 1.2
@@ -58,6 +61,7 @@ class Peer:
         was_silent: whether the peer is down because of missed heartbeats, which makes its failure statistics
             unreliable.
         context: the `contextvars` context for the peer's background work, separate from that of any call.
+        watch: the timer that calls `check`, and knows when this process was paused.
     """
 
     def __init__(
@@ -67,7 +71,9 @@ class Peer:
         shared: ClientResources,
         transports: Mapping[str, Transport],
         on_change: Callable[[Peer, ClusterEvent | None], None],
+        watch: SilenceWatch,
     ) -> None:
+        self.watch = watch
         self.endpoint = endpoint
         self.address = endpoint.address
         self._options = options
@@ -87,6 +93,8 @@ class Peer:
         self.was_silent = False
         self.context = contextvars.Context()
         self._silence = Silence()
+        self._is_stalled = False
+        self._last_chance: PeerTimer | None = None
         self._rng = shared.rng
         self._first_backoff_s = shared.options.first_backoff_s
         self._server_started_at = -math.inf
@@ -128,7 +136,7 @@ class Peer:
     @property
     def stalled(self) -> bool:
         """Whether the peer is connected but has not answered a ping."""
-        return self.up and self._silence.stalled
+        return self.up and self._is_stalled
 
     @property
     def is_connecting(self) -> bool:
@@ -142,12 +150,37 @@ class Peer:
         """
         if late_s > CHECK_INTERVAL_S:
             self._resumed_at = now
-        if isinstance(self.channel, Channel) and (connections := self.channel.connections):
-            heard_at = max(connection.session.heard_at for connection in connections)
-            has_calls = any(connection.pending for connection in connections)
-            is_overdue = self._silence.check(now, heard_at, late_s, has_calls=has_calls)
-            if is_overdue and self._silence.may_ping(now, self._min_ping_interval_s()):
-                self._ping(connections, now)
+        if not self._has_overdue_ping(now, late_s):
+            self._set_stalled(False)
+        elif self._is_stalled:
+            # Calls that were being sent or were queued may have reached the peer since the last check. Notify the
+            # pools again, so that they move these calls to other nodes.
+            self._on_change(self, None)
+        elif self._last_chance is None:
+            self._last_chance = PeerTimer(_LAST_CHANCE_S, self._end_last_chance)
+
+    def _has_overdue_ping(self, now: float, late_s: float) -> bool:
+        """Ping the server if it has gone silent during a call, and return whether a ping has timed out."""
+        if not isinstance(self.channel, Channel) or not (connections := self.channel.connections):
+            return False
+        heard_at = max(connection.session.heard_at for connection in connections)
+        has_calls = any(connection.pending for connection in connections)
+        needs_ping = self._silence.check(now, heard_at, late_s, has_calls=has_calls)
+        if needs_ping and self._silence.may_ping(now, self._min_ping_interval_s()):
+            self._ping(connections, now)
+        return self._silence.stalled
+
+    def _end_last_chance(self) -> None:
+        self._set_stalled(self._has_overdue_ping(asyncio.get_running_loop().time(), 0.0))
+
+    def _set_stalled(self, is_stalled: bool) -> None:
+        if self._last_chance is not None:
+            self._last_chance.cancel()
+            self._last_chance = None
+        was_stalled, self._is_stalled = self._is_stalled, is_stalled
+        if self.up and is_stalled != was_stalled:
+            why = "not responding; routing calls to other nodes" if is_stalled else "responding again"
+            self._emit_event(EventKind.STALLED, why)
 
     def unlist(self) -> None:
         """Emit the DOWN event that a graceful close has postponed, if any, because the peer will not reconnect."""
@@ -173,6 +206,7 @@ class Peer:
 
     async def _stop(self) -> None:
         self.up = False
+        self._set_stalled(False)
         connection_task, self._connection_task = self._connection_task, None
         if connection_task is not None:
             connection_task.cancel()
@@ -266,8 +300,10 @@ class Peer:
                     now = await self._sleep_until(at, connection)
                     heard_at = silence.heard(session.heard_at)
                     detector.heartbeat(heard_at)
+                    # `heard_at` does not allow for a pause that the watch has yet to report.
+                    silent_until = min(now, self.watch.due_at)
                     # The two tests agree for the built-in detectors, but a custom one may only meet one of them.
-                    if detector.suspicion(now) >= 1.0 or detector.deadline() <= now:
+                    if detector.suspicion(silent_until) >= 1.0 or detector.deadline() <= silent_until:
                         self.was_silent = True
                         session.abort(f"no heartbeat for {loop.time() - heard_at:.1f} s")
         finally:
@@ -369,6 +405,7 @@ class Peer:
         self.up = self.draining = False
         self.reason = reason
         self._silence = Silence()
+        self._set_stalled(False)
         self.attempted = True
         if was_up:
             self.losses += 1

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import math
+from collections import deque
 from collections.abc import Callable
 
 CHECK_INTERVAL_S = 0.2
@@ -24,6 +25,8 @@ _DECAY = 0.8
 """The factor by which the recorded peak response time decays after each ping reply."""
 _PUNCTUAL_S = 0.01
 """The timer delay, in seconds, above which the process is assumed to have been suspended or blocked."""
+_MAX_PAUSES = 64
+"""The number of recent pauses to remember."""
 
 
 class Silence:
@@ -85,9 +88,10 @@ class Silence:
         """
         self.heard(heard_at)
         # Nothing could be read while this process was paused, so that time does not count against the server.
-        if late_s and heard_at <= now - late_s:
-            self._paused_s += late_s
-            self._unanswered_since += late_s
+        self._paused_s += min(late_s, now - heard_at)
+        if heard_at < self._unanswered_since < math.inf:
+            # The answer may be read at any moment from now on, and it must not appear to be older than its ping.
+            self._unanswered_since = min(self._unanswered_since + late_s, now)
         if heard_at >= self._unanswered_since:  # the ping was answered
             took_s = heard_at - self._unanswered_since
             # The timeout below is twice the slowest recent answer, so that a busy server gets more time. An answer
@@ -104,16 +108,23 @@ class Silence:
 
 
 class SilenceWatch:
-    """A timer that runs a callback five times per second to check for unresponsive servers."""
+    """A timer that runs a callback five times per second to check for unresponsive servers.
+
+    Attributes:
+        due_at: when the callback should run next. Any time beyond it is a pause that has not been reported yet.
+    """
 
     # The callback receives the current time and, if this process was just paused, the length of the pause.
-    # `Silence` must record a pause before `Peer._exchange_heartbeats` resumes, or that task would mistake the pause for
-    # missed heartbeats. This order holds even if both timers are overdue: this callback runs directly from its timer,
-    # while a sleeping task resumes one loop iteration after its timer.
 
     def __init__(self, callback: Callable[[float, float], None]) -> None:
         self._callback = callback
         self._timer: asyncio.TimerHandle | None = None
+        self.due_at = math.inf
+        self._pauses = deque[tuple[float, float]](maxlen=_MAX_PAUSES)  # (start, end)
+
+    def paused_s(self, since: float) -> float:
+        """Return how long this process is known to have been paused or blocked since the given time."""
+        return sum(end - max(start, since) for start, end in self._pauses if end > since)
 
     def start(self, context: contextvars.Context) -> None:
         """Start the timer in `context`, unless it is already running."""
@@ -126,10 +137,15 @@ class SilenceWatch:
             self._timer.cancel()
 
     def _wait(self, loop: asyncio.AbstractEventLoop, context: contextvars.Context) -> None:
-        due = loop.time() + CHECK_INTERVAL_S
+        self.due_at = due = loop.time() + CHECK_INTERVAL_S
         self._timer = loop.call_at(due, self._due, loop, due, context, context=context)
 
     def _due(self, loop: asyncio.AbstractEventLoop, due: float, context: contextvars.Context) -> None:
         now = loop.time()
         self._wait(loop, context)
-        self._callback(now, now - due if now - due > _PUNCTUAL_S else 0.0)
+        late_s = now - due
+        if late_s > _PUNCTUAL_S:
+            self._pauses.append((due, now))
+        else:
+            late_s = 0.0
+        self._callback(now, late_s)

@@ -61,6 +61,12 @@ class Fleet:
         self._registries: list[MemoryRegistry] = []
         self._listed: dict[str, Any] = {}
 
+    async def __aenter__(self) -> Fleet:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
     async def start(self, *names: str) -> None:
         """Start servers that the store does not list yet."""
         for name in names:

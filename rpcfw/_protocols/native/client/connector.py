@@ -12,7 +12,7 @@ from typing import Any
 from rpcfw._core.budget import Budget
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.runtime.backoff import Backoff
-from rpcfw._core.runtime.deadlines import came_late
+from rpcfw._core.runtime.peer_timer import peer_timeout
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw._core.snapshot import copy_error
 from rpcfw._protocols.calls.connection import PooledConnection
@@ -107,36 +107,38 @@ class Connector:
     async def open(self, *, may_retry: bool = True) -> PooledConnection:
         """Make one connection attempt.
 
-        If `may_retry` is true and the attempt timed out because this process was paused, retry once.
+        If `may_retry` is true and the attempt fails after this process was paused, retry once.
         """
         options = self._shared.options
-        began = asyncio.get_running_loop().time()
+        loop = asyncio.get_running_loop()
+        began = loop.time()
         # The factory takes a callback for when the connection closes. By then, `connection` has been assigned.
         connection: PooledConnection = (self._factory or self._native)(lambda: self._on_closed(connection))
         session: Any = connection.session  # every session is an asyncio protocol
-        attempt = asyncio.timeout(options.attempt_s)
         try:
-            async with attempt:
+            async with peer_timeout(options.attempt_s):
                 await self._transport.connect(self._endpoint.transport, lambda: session)
                 self.awaits_handshake = True
                 await connection.opened(options.handshake_timeout_s)
             if not connection.usable:
                 raise _unavailable(f"{self._endpoint.address} is not accepting calls: {connection.farewell}")
         except TimeoutError:
-            if may_retry and came_late(attempt):
-                return await self.open(may_retry=False)
             error = _unavailable(
                 f"connecting to {self._endpoint.address} timed out after {options.attempt_s:g} s"
             )
             self._failed(error)
             raise error from None
         except RpcError as error:
+            # Only a pause lets an attempt outlast its timeout. The server may have stopped waiting for the handshake.
+            was_paused = options.attempt_s is not None and loop.time() - began > options.attempt_s
+            if may_retry and was_paused:
+                return await self.open(may_retry=False)
             self._failed(error)
             raise
         finally:
             self.awaits_handshake = False
         self._failures, self._last_failure = 0, ""
-        self.took_s = asyncio.get_running_loop().time() - began
+        self.took_s = loop.time() - began
         connection.session.keep_alive(options.keepalive_s, options.keepalive_timeout_s)
         self._on_open(connection)
         return connection
