@@ -1,3 +1,22 @@
-"""The folder of a release contains user programs, so its tests are not collected."""
+"""Keeps the user programs in a release's folder from being collected, and marks repeated cases as long."""
+
+import pytest
 
 collect_ignore_glob = ["r20*"]
+
+REPEATED_MODULES = {
+    "r2026_12_5": {"test_billing", "test_registries", "test_rules", "test_state", "test_web", "test_wire"},
+}
+"""For each release, the expensive modules whose scenarios already run with the recordings of its predecessor."""
+NEW_CASES = {
+    "r2026_12_5": ("untagged_unions", "pydantic_dataclasses", "time_input_and_cookie", "openapi"),
+}
+"""For each release, parts of the test names in its repeated modules that cover something new."""
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark a case as long if it repeats a scenario of the previous release."""
+    for release, modules in REPEATED_MODULES.items():
+        is_new = any(case in item.name for case in NEW_CASES[release])
+        if release in item.name and item.path.stem in modules and not is_new:
+            item.add_marker("long")
