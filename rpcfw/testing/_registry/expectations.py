@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+import dataclasses
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from typing import Any
 
 from rpcfw._core.endpoint import Endpoint
@@ -36,7 +37,7 @@ class Watch:
     """
 
     def __init__(self, place: Place, registry: Registry, service: str = ORDERS) -> None:
-        self._place = place
+        self.patience_s = place.patience_s
         self._service = service
         self._snapshots = registry.watch(service)
         self._last: Snapshot | None = None
@@ -45,6 +46,11 @@ class Watch:
         """Return the service's next set of registrations. Raises `StopAsyncIteration` when the watch ends."""
         snapshot = await anext(self._snapshots)
         ensure(isinstance(snapshot, frozenset), f"a snapshot must be a frozenset, not {snapshot!r}")
+        for entry in snapshot:
+            ensure(
+                isinstance(entry, Registration),
+                f"a snapshot must contain Registration objects, not {entry!r}",
+            )
         ensure(snapshot != self._last, f"received the same snapshot twice: {format_snapshot(snapshot)}")
         others = {entry.service for entry in snapshot} - {self._service}
         ensure(not others, f"watch({self._service!r}) yielded other services: {', '.join(sorted(others))}")
@@ -69,7 +75,12 @@ class Watch:
             )
             return snapshot == frozenset(expected)
 
-        await self.until_true(seen, wanted)
+        try:
+            await self.until_true(seen, wanted)
+        except AssertionError as error:
+            for difference in _differences(expected, self._last or frozenset()):
+                error.add_note(difference)
+            raise
 
     async def until_endpoints(self, *expected: Endpoint) -> None:
         """Read registry updates until the service has exactly these endpoints, with these weights."""
@@ -84,18 +95,35 @@ class Watch:
     async def until_true(self, condition: Callable[[Snapshot], bool], wanted: str) -> None:
         """Read registry updates until `condition` returns True for the latest set of registrations."""
         try:
-            async with asyncio.timeout(self._place.patience_s):
+            async with asyncio.timeout(self.patience_s):
                 while self._last is None or not condition(self._last):
                     await self.next()
         except TimeoutError:
             seen = "nothing yet" if self._last is None else format_snapshot(self._last) or "no servers"
             raise AssertionError(
-                f"timed out after {self._place.patience_s:g} s waiting for {wanted}; last update: {seen}"
+                f"timed out after {self.patience_s:g} s waiting for {wanted}; last update: {seen}"
+            ) from None
+        except StopAsyncIteration:
+            raise AssertionError(
+                f"watch() ended before it yielded {wanted}; it must continue until the registry is closed"
             ) from None
 
     async def close(self) -> None:
         """Close the underlying `Registry.watch` iterator."""
         await self._snapshots.aclose()
+
+
+def _differences(expected: Iterable[Registration], snapshot: Snapshot) -> Iterator[str]:
+    """Describe the fields that a registry has changed, most of which `format_snapshot` omits."""
+    listed = {entry.key: entry for entry in snapshot}
+    for entry in expected:
+        if entry.key not in listed:
+            continue
+        for field in dataclasses.fields(Registration):
+            wanted = getattr(entry, field.name)
+            found = getattr(listed[entry.key], field.name)
+            if found != wanted:
+                yield f"{entry.key} has {field.name}={found!r} instead of {wanted!r}"
 
 
 def format_snapshot(snapshot: Snapshot) -> str:
@@ -179,9 +207,12 @@ async def enter(registry: Registry, entry: Registration) -> None:
 async def ended(watch: Watch) -> None:
     """Assert that a registry watch has stopped yielding updates."""
     try:
-        snapshot = await watch.next()
+        async with asyncio.timeout(watch.patience_s):
+            snapshot = await watch.next()
     except StopAsyncIteration:
         return
+    except TimeoutError:
+        raise AssertionError("watch() did not stop after the registry was closed") from None
     raise AssertionError(
         f"watch() did not stop after the registry was closed; it yielded {format_snapshot(snapshot) or 'no servers'}"
     )
