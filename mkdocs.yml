@@ -107,6 +107,7 @@ nav:
       - cluster/overload.md
       - cluster/traffic-rules.md
       - cluster/editing-rules.md
+      - cluster/custom-registries.md
   - Operations:
       - operations/configuration.md
       - operations/graceful-shutdown.md

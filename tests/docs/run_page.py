@@ -4,13 +4,16 @@ Python blocks share a module and a running loop. Blocks that await run on the lo
 Bash runs the lines of console blocks. `rpcfw run` and lines that end in `&` run in the background until the page
 ends; the page continues once they have printed the documented output.
 Output is compared if the page shows it. The working folder is new, and port 7000 is replaced with a free port.
+`pip install -q -e .` is emulated, so that a page needs no network and leaves the environment unchanged.
 """
 
 from __future__ import annotations
 
 import ast
 import asyncio
+import configparser
 import contextlib
+import importlib
 import inspect
 import io
 import itertools
@@ -21,6 +24,7 @@ import shlex
 import signal
 import sys
 import tempfile
+import tomllib
 import traceback
 import types
 from asyncio.subprocess import PIPE, STDOUT, Process
@@ -155,6 +159,8 @@ class Page:
         for (command, expected), following in zip(steps, [*steps[1:], ("", "")], strict=True):
             if command == "^C":
                 await self._stop_server(signal.SIGINT, block, expected)
+            elif command == "pip install -q -e .":
+                self._install_project()
             elif re.match(r"rpcfw (?:run|registry)\b", command) and "serving" in expected:
                 await self._start_server(block, command, expected)
             elif re.search(r"&( done)?$", command):
@@ -166,6 +172,21 @@ class Page:
                 self._compare(block, expected, printed)
                 if self._status and following[0] != "echo $?":
                     raise Mismatch(f"{self._at(block)}: {command!r} exited with {self._status}\n{printed}")
+
+    def _install_project(self) -> None:
+        """Make the modules and entry points of the page's pyproject.toml available to all later blocks."""
+        project = tomllib.loads((self._folder / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+        name = project["name"].replace("-", "_")
+        metadata = self._folder / f"{name}-{project['version']}.dist-info"
+        metadata.mkdir()
+        (metadata / "METADATA").write_text(f"Name: {name}\nVersion: {project['version']}\n")
+        entry_points = configparser.ConfigParser()
+        entry_points.read_dict(project["entry-points"])
+        with (metadata / "entry_points.txt").open("w") as file:
+            entry_points.write(file)
+        importlib.invalidate_caches()
+        paths = [str(self._folder), self._environ.get("PYTHONPATH", "")]
+        self._environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
 
     async def _command(self, command: str) -> str:
         where = self._folder / ".cwd"
