@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 import random
+import socket
 import struct
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
@@ -18,6 +19,7 @@ from rpcfw._core.call import Call, serving
 from rpcfw._core.checks.arguments import check_function, check_number, check_text
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw.balancer.policy import Node
+from rpcfw.crash_points import HOST
 
 BOUND = 1.25
 FLOOR = 8
@@ -140,7 +142,7 @@ class IpHash:
     argument is used. Peers can forge the metadata, so set `forwarded=None` or a `bound` if you do not trust them.
 
     Args:
-        own: This client's address or name, used for calls made outside a handler. Defaults to a random value.
+        own: This client's address or name, used for calls made outside a handler. Defaults to the host name.
         forwarded: The metadata name to read, or `None` to ignore forwarded addresses.
         bound: The load factor, as in `ConsistentHash`. Unbounded by default.
         rng: The random number generator.
@@ -163,8 +165,8 @@ class IpHash:
             check_text(own, "own", '"10.0.0.7"')
         if forwarded is not None:
             check_text(forwarded, "forwarded", '"x-forwarded-for", or None')
-        rng = rng or new_rng()
-        self._own = own if own is not None else f"client {rng.getrandbits(64):016x}"
+        self._own = own
+        self._host_name = socket.gethostname()
         self._forwarded = forwarded
         self._hash = ConsistentHash(self._caller, bound=bound, rng=rng)
 
@@ -184,7 +186,11 @@ class IpHash:
                         return address.encode()
         if served is not None and served.peer:
             return _host(served.peer).encode()
-        return self._own.encode()
+        if self._own is not None:
+            return self._own.encode()
+        simulated = HOST.get()
+        name: str = self._host_name if simulated is None else simulated.name
+        return name.encode()
 
 
 class _Table:

@@ -14,17 +14,17 @@ from collections.abc import Sequence
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.runtime.rng import new_rng
-from rpcfw.balancer.policy import Node
+from rpcfw.balancer.policy import Node, RandomStart, break_tie
 
 LAG_S = 0.01
 
 
-class LeastLoaded:
+class LeastLoaded(RandomStart):
     """A load balancer that picks the less loaded of two random nodes, based on server reports.
 
     The load is `(running + in_flight + 1) * (1 + lag / lag_s) / weight`, where `running` and `lag` come from the
     server's heartbeats. Until both nodes have reported, only this client's calls in progress are compared. Nodes with
-    weight 0 receive no calls. The balancer is stateless.
+    weight 0 receive no calls. The balancer is stateless. A client's first call chooses among idle servers by weight.
 
     Args:
         rng: The random number generator.
@@ -54,6 +54,10 @@ class LeastLoaded:
         if second >= first:
             second += 1
         one, other = nodes[first], nodes[second]
+        if self._starts_at_random and self._is_unused(one) and self._is_unused(other):
+            picked = break_tie(nodes, (one, other), self._is_unused, self._random)
+            if picked.weight > 0:
+                return picked
         weight, other_weight = one.weight, other.weight
         if weight <= 0 or other_weight <= 0:
             if weight > 0:
@@ -74,6 +78,12 @@ class LeastLoaded:
                 / other_weight
             )
         return other if other_load < load else one
+
+    def _is_unused(self, node: Node) -> bool:
+        """Return whether this client has not called a node yet, and its server reports no load."""
+        if node.statistics.seen_at != -math.inf or node.in_flight:
+            return False
+        return not node.reported.get("running") and node.reported.get("lag_s", 0.0) < self._lag_s
 
     def _load(self, running: float, lag_s: float, in_flight: int) -> float:
         load = (running + in_flight + 1) * (1.0 + lag_s / self._lag_s)

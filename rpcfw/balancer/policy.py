@@ -107,6 +107,28 @@ class ClockAware(Protocol):
 Timed = ClockAware  # alias for backwards compatibility
 
 
+class RandomStart:
+    """A base class for balancers whose first picks would otherwise be biased in the same way in every client."""
+
+    _starts_at_random = False
+
+    def start_at_random(self) -> None:
+        """Randomize the first picks, so that many short-lived clients together produce the intended shares.
+
+        A client calls this for its balancer. Call it yourself for a balancer that another one delegates to.
+        """
+        self._starts_at_random = True
+
+
+def prepare(balancer: Balancer) -> None:
+    """Prepare a balancer for use by a client on the running event loop."""
+    if isinstance(balancer, ClockAware):
+        balancer.use_clock(asyncio.get_running_loop().time)
+    if isinstance(balancer, RandomStart):
+        balancer.start_at_random()
+
+
+_MAX_SCANNED_NODES = 64
 UNKNOWN_S = 1e6
 """Placeholder latency in seconds for a node that has never replied, chosen to exceed any real latency."""
 
@@ -123,3 +145,15 @@ def pick_weighted(nodes: Sequence[Node], random: Callable[[], float]) -> Node:
         return nodes[int(random() * len(nodes))]
     # The index is valid: `random()` is at most 1 - 2**-53, so the product stays below the total even after rounding.
     return nodes[bisect_right(bounds, random() * bounds[-1])]
+
+
+def break_tie(
+    nodes: Sequence[Node], pair: Sequence[Node], is_tied: Callable[[Node], bool], random: Callable[[], float]
+) -> Node:
+    """Pick by weight among the nodes that are tied with a random pair.
+
+    Picking within the pair would not produce the exact shares. In a large cluster it must do, to keep picks fast.
+    """
+    if len(nodes) > _MAX_SCANNED_NODES:
+        return pick_weighted(pair, random)
+    return pick_weighted([node for node in nodes if is_tied(node)], random)

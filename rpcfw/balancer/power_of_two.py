@@ -17,7 +17,7 @@ from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.speedups import better_of, load_of, pair_of
-from rpcfw.balancer.policy import UNKNOWN_S, Node, loop_time
+from rpcfw.balancer.policy import UNKNOWN_S, Node, RandomStart, break_tie, loop_time
 from rpcfw.balancer.statistics import Statistics
 
 FORCE_S = 3.0
@@ -33,7 +33,7 @@ _SAME_S = 0.005
 _Pair = tuple[Node, Node, Statistics, Statistics]
 
 
-class PowerOfTwo:
+class PowerOfTwo(RandomStart):
     """A load balancer that picks the less loaded of two random nodes, based on latency.
 
     The load is `latency * (in_flight + 1) / weight`. The latency estimate rises immediately and decays slowly, so a
@@ -42,6 +42,7 @@ class PowerOfTwo:
     quickly does not attract calls.
 
     A new node receives one call immediately. It receives no more until it replies, as long as other nodes are replying.
+    In a client, the weights decide between idle nodes that have no recent latency, as on the first call.
 
     Args:
         rng: The random number generator.
@@ -65,7 +66,9 @@ class PowerOfTwo:
         check_number(force_s, "force_s")
         if not force_s > 0:
             raise ValueError(f"force_s must be a positive number, got {force_s!r}")
-        self._bits = (rng or new_rng()).getrandbits
+        rng = rng or new_rng()
+        self._bits = rng.getrandbits
+        self._random = rng.random
         self._force_s = force_s
         self._own_clock = clock is not None
         self._clock = clock or loop_time
@@ -126,11 +129,36 @@ class PowerOfTwo:
         worse_statistics = worse.statistics
         idle_since = max(worse_statistics.picked_at, worse_statistics.seen_at)
         if worse_load != math.inf and idle_since + self._force_s <= now:
-            worse_statistics.picked_at = now
-            return worse
+            better, worse = worse, better
+        statistics = better.statistics
+        # This repeats a part of `_is_unmeasured`, to save a function call in most picks.
+        if (not statistics.peak_s or statistics.seen_at + self._force_s <= now) and self._starts_at_random:
+            better = self._weigh_probe(nodes, better, worse, now)
         better.statistics.picked_at = now
         return better
+
+    def _weigh_probe(self, nodes: Sequence[Node], probed: Node, other: Node, now: float) -> Node:
+        """Apply the weights to a pick whose purpose is to measure a node.
+
+        All picks of a new or rarely used client are such probes, so they would give every node the same share.
+        """
+        if not _is_idle(probed) or not _is_idle(other):
+            return probed
+        if self._is_unmeasured(other, now):
+            return break_tie(
+                nodes, (probed, other), lambda node: self._is_unmeasured(node, now), self._random
+            )
+        return probed if self._random() * other.weight < probed.weight else other
+
+    def _is_unmeasured(self, node: Node, now: float) -> bool:
+        statistics = node.statistics
+        return _is_idle(node) and (not statistics.peak_s or statistics.seen_at + self._force_s <= now)
 
     def _pick_with_positive_weight(self, nodes: Sequence[Node], call: Call, fallback: Node) -> Node:
         weighted = [node for node in nodes if node.weight > 0]
         return self.pick(weighted, call) if weighted else fallback
+
+
+def _is_idle(node: Node) -> bool:
+    """Return whether a node has no calls in progress, and its last call did not fail."""
+    return not node.in_flight and not node.statistics.consecutive_failures

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rpcfw._core.call import Call
-from rpcfw.balancer.policy import Node
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw.balancer.policy import Node, RandomStart
 
 _MAX_SERVICES = 1024
 _STABLE_PICKS = 8
@@ -20,12 +21,13 @@ _NEW = -1
 """The count of a node that is not in the rotation yet. It is lower than any real count."""
 
 
-class RoundRobin:
+class RoundRobin(RandomStart):
     """A load balancer that picks each available node in turn.
 
     Nodes receive equal shares even if some calls, such as retries, exclude some of them. Each service has its own
     rotation, so alternating calls to two services do not skip every second node. Weights are ignored, except that nodes
     with weight 0 receive no calls. If no node is available, the next node is picked anyway in case it has recovered.
+    In a client, the rotation starts at a random node.
 
     Example:
         ```python
@@ -42,7 +44,7 @@ class RoundRobin:
         if rotation is None:
             if len(self._services) >= _MAX_SERVICES:
                 self._services.clear()
-            rotation = self._services[call.method.service] = _Rotation()
+            rotation = self._services[call.method.service] = _Rotation(self._starts_at_random)
         if nodes is rotation.nodes:
             position = rotation.position
             node = rotation.order[position]
@@ -64,9 +66,19 @@ class _Rotation:
         rounds: The number of completed rounds.
     """
 
-    __slots__ = ("_counts", "_last_nodes", "_streak", "nodes", "order", "position", "rounds")
+    __slots__ = (
+        "_counts",
+        "_last_nodes",
+        "_starts_at_random",
+        "_streak",
+        "nodes",
+        "order",
+        "position",
+        "rounds",
+    )
 
-    def __init__(self) -> None:
+    def __init__(self, starts_at_random: bool) -> None:
+        self._starts_at_random = starts_at_random
         self.nodes: Sequence[Node] = ()
         self.order: list[Node] = []
         self.position = self.rounds = 0
@@ -97,6 +109,9 @@ class _Rotation:
         counts = self._counts
         picks = [counts.get(node, _NEW) for node in nodes]
         most, fewest = max(picks), min(picks)
+        if most == _NEW and self._starts_at_random:
+            counts.update(_random_start(nodes))
+            return self.pick(nodes)
         if fewest < most - _MAX_MISSED_TURNS or fewest == _NEW:
             # Avoid a burst of calls: a new node starts level with the most used one, and others are at most
             # `_MAX_MISSED_TURNS` behind.
@@ -132,3 +147,10 @@ class _Rotation:
                 self._counts[node] = full + (index < self.position + len(self.order))
             self.nodes, self.order = (), []
             self.position = self.rounds = self._streak = 0
+
+
+def _random_start(nodes: Sequence[Node]) -> dict[Node, int]:
+    """Return the counts of a rotation that has reached a random node in its first round."""
+    starts = [index for index, node in enumerate(nodes) if node.weight > 0]
+    start = new_rng().choice(starts or range(len(nodes)))
+    return {node: int(index < start) for index, node in enumerate(nodes)}

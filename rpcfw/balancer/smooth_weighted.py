@@ -6,23 +6,27 @@ its weight. The node with the most credit is picked, and the total weight is sub
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Sequence
 
 from rpcfw._core.call import Call
-from rpcfw.balancer.policy import Node
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw.balancer.policy import Node, RandomStart
 
 GENERATION = 1024
 """Number of calls between cleanups, which discard the scores of nodes that were unused for two such periods."""
 _MAX_SERVICES = 1024
+_MAX_SKIPPING_STEPS = 10_000
+"""Limits the work of skipping to a random place in the rotation. Each skipped pick takes one step per node."""
 
 
-class SmoothWeighted:
+class SmoothWeighted(RandomStart):
     """A weighted round-robin load balancer that avoids sending bursts of calls to the same node.
 
     For example, nodes a, b and c with weights 5, 1 and 1 are picked in the order a, a, b, a, c, a, a. Each service has
     its own rotation, and weight changes take effect immediately. A node keeps its place while a router or a retry
-    excludes it. Every node is checked on each pick.
+    excludes it. Every node is checked on each pick. In a client, the rotation starts at a random place.
 
     Example:
         ```python
@@ -39,7 +43,7 @@ class SmoothWeighted:
         if rotation is None:
             if len(self._services) >= _MAX_SERVICES:
                 self._services.clear()
-            rotation = self._services[call.method.service] = _Credits()
+            rotation = self._services[call.method.service] = _Credits(self._starts_at_random)
         return rotation.pick(nodes)
 
 
@@ -55,9 +59,18 @@ class _Credit:
 class _Credits:
     """The weighted round-robin state of one service, with a running score for each node."""
 
-    __slots__ = ("_credits", "_nodes", "_older", "_picks_left", "_recent", "_unweighted_picks")
+    __slots__ = (
+        "_credits",
+        "_nodes",
+        "_older",
+        "_picks_left",
+        "_recent",
+        "_starts_at_random",
+        "_unweighted_picks",
+    )
 
-    def __init__(self) -> None:
+    def __init__(self, starts_at_random: bool) -> None:
+        self._starts_at_random = starts_at_random
         self._nodes: Sequence[Node] = ()
         self._credits: list[_Credit] = []  # parallel to `_nodes`
         self._recent: dict[Node, _Credit] = {}
@@ -94,6 +107,26 @@ class _Credits:
             self._picks_left = GENERATION
             self._older = older = recent
             self._recent = recent = {}
+        is_new_rotation = not any(node in recent or node in older for node in nodes)
         self._nodes = nodes
         self._credits = [recent.get(node) or older.get(node) or _Credit() for node in nodes]
         recent.update(zip(nodes, self._credits, strict=True))
+        if is_new_rotation and self._starts_at_random:
+            self._skip_to_random_place(nodes)
+
+    def _skip_to_random_place(self, nodes: Sequence[Node]) -> None:
+        rng = new_rng()
+        weights = [math.ceil(node.weight) for node in nodes]
+        if not any(weights):
+            self._unweighted_picks = rng.randrange(len(nodes))
+            return
+        period = sum(weights) // math.gcd(*weights)
+        if period * len(nodes) <= _MAX_SKIPPING_STEPS:
+            for _ in range(rng.randrange(period)):
+                self.pick(nodes)
+            return
+        # The rotation is too long to walk. Cancel the weight that the next pick adds, so that the node with the lowest
+        # exponential draw wins. The probability of that is proportional to its weight.
+        for node, credit in zip(nodes, self._credits, strict=True):
+            if node.weight > 0:
+                credit.amount = -node.weight - rng.expovariate(node.weight)

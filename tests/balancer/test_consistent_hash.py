@@ -220,8 +220,12 @@ def test_forwarded_addresses_can_be_ignored() -> None:
     assert balancer.pick(nodes, plain({"x-forwarded-for": "10.0.0.1"})) is home
 
 
-def test_outside_a_handler_the_caller_is_the_client_itself() -> None:
+def test_outside_a_handler_the_caller_is_the_host(monkeypatch) -> None:
     nodes = many(50)
     homes = {IpHash(rng=random.Random(seed)).pick(nodes, PLAIN) for seed in range(40)}
+    assert len(homes) == 1
+    for number in range(40):
+        monkeypatch.setattr("socket.gethostname", f"host{number}".__str__)
+        homes.add(IpHash().pick(nodes, PLAIN))
     assert len(homes) > 15
     assert len({IpHash(own="10.0.0.7").pick(nodes, PLAIN) for _ in range(10)}) == 1

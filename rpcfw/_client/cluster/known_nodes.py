@@ -18,6 +18,7 @@ from typing import Any, Protocol
 
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.fast_path import FastPath
+from rpcfw._client.cluster.first_calls import FirstCallWait
 from rpcfw._client.cluster.handover import Handover
 from rpcfw._client.cluster.membership import Changes, Membership
 from rpcfw._client.cluster.missing_methods import MissingMethods
@@ -93,6 +94,7 @@ class KnownNodes:
         # If a server has several services, its retries use the pacers of the service that started the connection.
         self._first_attempts = Pacer(lambda: FIRST_ATTEMPTS_PER_S)
         self._retries = RetryPacers(is_urgent=lambda: bool(self._node_changes) and not self._ready)
+        self._first_call_wait = FirstCallWait(owner.options.first_call_wait_s, self._refresh_soon)
         self._refreshes = 0  # lets `Pool` detect that its cached candidates are out of date
         self._owner = owner
         # This is typed with `Any` because `Balancer.pick` declares a protocol, but returns one of our `Node` objects.
@@ -122,6 +124,7 @@ class KnownNodes:
             self._timer = None
         self._first_attempts.close()
         self._retries.close()
+        self._first_call_wait.end()
         self.nodes.clear()
         self._changed_nodes.clear()
         self._index = NodeIndex()
@@ -145,6 +148,9 @@ class KnownNodes:
         is_paced = len(self.nodes) + len(new) > MAX_UNPACED
         if is_paced:
             new = in_connection_order(new, self._owner.client_id, self._options.routers)
+            # Most nodes cannot connect in time. Waiting only helps routers, whose nodes come first in this order.
+            if not self._options.routers:
+                self._first_call_wait.end()
         for registration in new:
             self._add(registration, is_paced=is_paced)
         self._refresh()
@@ -258,7 +264,10 @@ class KnownNodes:
         usable = self._without_stalled(self._without_ejected(self._index.available()), now)
         # While no node is ready, wait for the preferred nodes, so that a standby does not get the first calls just
         # because it connected sooner. Once a node is ready, calls continue while a new preferred node connects.
-        self._set_ready(self._index.preferred(usable, waits_for_connecting=not self._ready))
+        ready = self._index.preferred(usable, waits_for_connecting=not self._ready)
+        if not self._first_call_wait.is_over:
+            self._first_call_wait.update(ready, self._index.connecting())
+        self._set_ready(ready)
         self._schedule_refresh(now)
         self._node_changes.notify()
 
@@ -317,7 +326,8 @@ class KnownNodes:
         if ready != self._ready or replying != self._replying or self._registrations_changed:
             self._ready, self._replying, self._registrations_changed = ready, replying, False
         has_open_breaker = len(without(ready, self._index.guarded)) < len(ready)
-        if not ready or is_mixed or self._options.routers or has_open_breaker:
+        must_wait = not ready or not self._first_call_wait.is_over
+        if must_wait or is_mixed or self._options.routers or has_open_breaker:
             self._leave_fast_path()
         else:
             self._owner.fast_paths[self.service] = self._ready, self._pick if len(ready) > 1 else None

@@ -27,6 +27,7 @@ _NUMBERS = (
     "wait_s",
     "stale_node_grace_s",
     "warm_up_s",
+    "first_call_wait_s",
 )
 
 
@@ -65,6 +66,9 @@ class ClusterOptions:
         redirect_to: returns whether to follow a `Redirect` to an endpoint that is not one of the client's nodes. With
             None, such redirects are never followed. The target receives the call's arguments and metadata, including
             any tokens.
+        first_call_wait_s: how long a new client waits for the other nodes once the first is ready, so that its first
+            calls are routed like later ones. Increase it if some nodes are far away. A call waits for at most half of
+            its timeout.
     """
 
     routers: Sequence[Router] = ()
@@ -83,6 +87,7 @@ class ClusterOptions:
     warm_up_s: float = 0.0
     on_event: EventListener = log_event
     redirect_to: Callable[[Endpoint], bool] | None = None
+    first_call_wait_s: float = 0.1
 
     # The former names of two options. `resolve_aliases` keeps them equal to the new ones, using `alias_values`.
     misses: int = alias_field()
@@ -113,7 +118,7 @@ class ClusterOptions:
         for name in ("heartbeat_s", "attempt_s", "max_backoff_s"):
             if not getattr(self, name) > 0:
                 raise ValueError(f"{name} must be a positive number of seconds, got {getattr(self, name)!r}")
-        for name in ("wait_s", "stale_node_grace_s", "warm_up_s"):
+        for name in ("wait_s", "stale_node_grace_s", "warm_up_s", "first_call_wait_s"):
             if not getattr(self, name) >= 0:
                 raise ValueError(
                     f"{name} must be a non-negative number of seconds, got {getattr(self, name)!r}"

@@ -56,7 +56,7 @@ class Peer:
         unhealthy: the services that the server reports as unhealthy.
         uses: the number of nodes that use this peer.
         one_way: whether the endpoint uses datagrams and therefore supports only one-way calls.
-        attempted: whether a connection attempt has finished.
+        attempted: whether a connection attempt has finished. It includes a native server's first heartbeat.
         losses: the number of times that the peer has gone down.
         was_silent: whether the peer is down because of missed heartbeats, which makes its failure statistics
             unreliable.
@@ -164,14 +164,18 @@ class Peer:
         if not isinstance(self.channel, Channel) or not (connections := self.channel.connections):
             return False
         heard_at = max(connection.session.heard_at for connection in connections)
-        has_calls = any(connection.pending for connection in connections)
+        awaits_first_heartbeat = not self.up and not self.draining
+        has_calls = awaits_first_heartbeat or any(connection.pending for connection in connections)
         needs_ping = self._silence.check(now, heard_at, late_s, has_calls=has_calls)
         if needs_ping and self._silence.may_ping(now, self._min_ping_interval_s()):
             self._ping(connections, now)
         return self._silence.stalled
 
     def _end_last_chance(self) -> None:
-        self._set_stalled(self._has_overdue_ping(asyncio.get_running_loop().time(), 0.0))
+        is_stalled = self._has_overdue_ping(asyncio.get_running_loop().time(), 0.0)
+        if is_stalled:
+            self._came_up()  # even without a first heartbeat, a blocked server is better than none
+        self._set_stalled(is_stalled)
 
     def _set_stalled(self, is_stalled: bool) -> None:
         if self._last_chance is not None:
@@ -221,10 +225,13 @@ class Peer:
             try:
                 connection = await self._connect(channel, retries)
                 connected_at = loop.time()
-                self.attempted = True
                 if connection.usable:
-                    self._came_up()
+                    self._connected()
                 await self._exchange_heartbeats(channel, connection)
+                if not self.attempted:
+                    self._went_down(
+                        channel.last_end or "the connection was closed before the first heartbeat"
+                    )
             except RpcError as error:
                 self._went_down(error.message)
                 wait_s = min(max(0.0, channel.retry_at - loop.time()), max_backoff_s * _MAX_JITTER)
@@ -354,6 +361,7 @@ class Peer:
         has_health_changed = services != self.unhealthy
         self.unhealthy = services
         was_draining, self.draining = self.draining, draining
+        self._came_up()
         if before and before != self.instance:
             self._emit_event(
                 EventKind.RESTARTED, f"the server's instance ID changed from {before} to {self.instance}"
@@ -364,7 +372,6 @@ class Peer:
         elif has_health_changed:
             names = ", ".join(sorted(services))
             self._emit_event(EventKind.HEALTH, f"unhealthy: {names}" if names else "all services are healthy")
-        self._came_up()
 
     def _channel_changed(self) -> None:
         """Update whether the server is up or down, after one of its connections opened or stopped accepting calls."""
@@ -375,7 +382,7 @@ class Peer:
         assert isinstance(channel, Channel)
         if channel.connections:
             if self._connection_task is not None:  # a peer that was stopped must stay down
-                self._came_up()
+                self._connected()
         elif self.up and channel.is_lost:
             self._went_down(channel.last_end or "the connection was lost")
         elif self.up:
@@ -386,7 +393,14 @@ class Peer:
         else:
             self.draining = False  # the draining server is gone
 
+    def _connected(self) -> None:
+        """Mark the peer as up, unless its first heartbeat must show whether it is ready for calls."""
+        # A gRPC server's heartbeats do not report its health. After a graceful close, the last report still applies.
+        if self.endpoint.is_grpc or self._graceful_close_reason:
+            self._came_up()
+
     def _came_up(self) -> None:
+        self.attempted = True
         if not self.up and not self.draining:
             close_reason, self._graceful_close_reason = self._graceful_close_reason, ""
             self.up, self.reason, self.offered = True, "", offered_by(self.channel)

@@ -36,7 +36,7 @@ from rpcfw._core.call_route import CallRoute, ExactRoute, Outcomes
 from rpcfw._core.items import Items
 from rpcfw._core.runtime.deadlines import LATE_S
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent
-from rpcfw.balancer import ClockAware
+from rpcfw.balancer.policy import prepare
 from rpcfw.detector import EjectionDecision, Outlier
 from rpcfw.errors import Code, RpcError
 from rpcfw.middleware.repeated_streams import RepeatedReply, with_source
@@ -59,8 +59,7 @@ class Pool(KnownNodes):
 
     def __init__(self, service: str, owner: PoolOwner) -> None:
         super().__init__(service, owner)
-        if isinstance(owner.balancer, ClockAware):
-            owner.balancer.use_clock(self._loop.time)
+        prepare(owner.balancer)
         self._selector = NodeSelector(service, owner.options, owner.balancer)
         # The key is whether the method is one-way, and the addresses of the nodes that lack it.
         self._candidate_cache: dict[tuple[bool, frozenset[str]], _CachedNodes] = {}
@@ -70,7 +69,7 @@ class Pool(KnownNodes):
 
     async def ready(self, count: int) -> None:
         """Wait until at least `count` nodes are available. Raise `RpcError` if the client is closed while waiting."""
-        while len(self._ready) < count:
+        while len(self._ready) < count or (self._ready and not self._first_call_wait.is_over):
             if self._closed:
                 raise _closed_error()
             await self._node_changes.next_change()
@@ -197,15 +196,19 @@ class Pool(KnownNodes):
         """
         timeout = self._new_timeout(call, call.deadline)
         may_wait = not timeout.is_over()
-        # A call that is meant for a canary waits while the canary connects. It stops halfway to its deadline, so that
-        # another node still has time to answer.
-        canary_deadline = (self._loop.time() + call.deadline) / 2
+        # A call waits while its canary connects, and a new client's call while any node does. It stops halfway to its
+        # deadline, so that another node still has time to answer.
+        halfway = (self._loop.time() + call.deadline) / 2
         is_first_wait = True
         while True:
             now = self._loop.time()
-            if now >= canary_deadline:
+            if now >= halfway:
                 call = _without_canary(call)
-            if (node := self._choose_now(call, now, may_wait=may_wait)) is not None:
+            self._refresh_stale()
+            is_held = (
+                not self._first_call_wait.is_over and may_wait and now < halfway and not _is_pinned(call)
+            )
+            if not is_held and (node := self._choose_now(call, now, may_wait=may_wait)) is not None:
                 return node
 
             if not may_wait:
@@ -217,15 +220,14 @@ class Pool(KnownNodes):
             is_first_wait = False
 
             wake_at = timeout.ends_at
-            if isinstance(call, RuledCall) and now < canary_deadline:
-                wake_at = min(canary_deadline, wake_at)
+            if now < halfway:
+                wake_at = min(halfway, wake_at)
             has_changed = await self._node_changes.changes_before(wake_at)
-            if not has_changed:  # woken by the timeout, or only by `canary_deadline`
+            if not has_changed:  # woken by the timeout, or only by `halfway`
                 may_wait = not timeout.is_over()
 
     def _choose_now(self, call: Call, now: float, *, may_wait: bool) -> Node | None:
         """Return the node for a call, or None if the call should wait."""
-        self._refresh_stale()
         if call.route is not None and call.route.pinned is not None:
             return self._pinned_node(call.route.pinned, call, now)
         nodes = self._ready if call.method.oneway else self._replying
@@ -234,7 +236,7 @@ class Pool(KnownNodes):
         try:
             return self._best_of(nodes, call, now, may_wait=may_wait)
         except RpcError:
-            if self._is_connecting_rate_limited() and may_wait:
+            if may_wait and self._index.connecting():
                 return None  # the routers may accept a node that is still connecting
             raise
 
@@ -384,8 +386,7 @@ class Pool(KnownNodes):
         if not self.nodes:
             return f"the registry lists no servers for {self.service}{'; ' + problem if problem else ''}"
         reasons = [
-            f"{node.address}: {node.peer.reason or ('unhealthy' if node.peer.up else 'not connected')}"
-            for node in list(self.nodes.values())[:_MAX_LISTED_NODES]
+            f"{node.address}: {_state(node)}" for node in list(self.nodes.values())[:_MAX_LISTED_NODES]
         ]
         more = len(self.nodes) - len(reasons)
         return "; ".join(reasons) + (f"; and {more} more" if more > 0 else "")
@@ -414,6 +415,10 @@ class Pool(KnownNodes):
         if self._has_wait_for_ready(call) and not route.redirects:
             return _waited_until_deadline(f"{message}: {self._no_node_reason()}")
         return unavailable(message, {})
+
+
+def _is_pinned(call: Call) -> bool:
+    return call.route is not None and call.route.pinned is not None
 
 
 def _without_canary(call: Call) -> Call:
@@ -445,6 +450,12 @@ def _better_among(
     # If the registry lists no version for a server, the handshake may show that it has the required one. A gRPC server
     # sends no such handshake.
     return [each for each in unconnected if not each.version and not each.endpoint.is_grpc]
+
+
+def _state(node: Node) -> str:
+    if node.peer.reason or not node.peer.up:
+        return node.peer.reason or "not connected"
+    return "ready" if node.available else "unhealthy"
 
 
 def _closed_error() -> RpcError:

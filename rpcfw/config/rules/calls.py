@@ -18,7 +18,8 @@ from rpcfw._core.call_route import CallRoute
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.method_names import selectors
-from rpcfw.balancer import Balancer, ClockAware
+from rpcfw.balancer import Balancer
+from rpcfw.balancer.policy import prepare
 from rpcfw.config.rules.follower import Follower
 from rpcfw.config.rules.matching import RuleKey, unmatched
 from rpcfw.config.rules.model import METHOD_RULES, Rules, TargetRules
@@ -228,8 +229,7 @@ class Subscription:
             if table.balancer is not None:
                 key = (service, table.balancer)
                 balancer = self._balancers[key] = old_balancers.get(key) or new_balancer(table.balancer)
-                if isinstance(balancer, ClockAware):
-                    balancer.use_clock(asyncio.get_running_loop().time)
+                prepare(balancer)
             rules = table.model_copy(update=_WITHOUT_METHOD_RULES)
             known = old_routings.get(service)
             if known is None or known.rules != rules:

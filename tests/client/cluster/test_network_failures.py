@@ -40,13 +40,14 @@ async def serve(name: str, limits: Limits) -> None:
         await asyncio.Event().wait()
 
 
-async def hang_up() -> None:
+async def hang_up(dropped: set[object]) -> None:
     """A server that greets each client and breaks the connection."""
     async with rpcfw.serve(Pace(""), listen="tcp://0.0.0.0:7000", limits=QUIET) as server:
         while True:
             await asyncio.sleep(0.001)
             for connection in list(server._connections):
                 if connection.greeted:
+                    dropped.add(connection)
                     connection.session.abort("not you")
 
 
@@ -159,11 +160,12 @@ def test_reconnects_back_off_if_a_server_drops_accepted_connections() -> None:
     async def scenario(simulation: Simulation) -> None:
         world = World(simulation, servers=0)
         world.names = ("s1",)
-        simulation.host("s1", lambda host: hang_up())
+        dropped = set[object]()
+        simulation.host("s1", lambda host: hang_up(dropped))
         async with world.connect() as client:
             client.watch(Pace)
             await asyncio.sleep(20)
-            assert 10 <= len(world.told(EventKind.UP, "s1")) <= 40
+            assert 10 <= len(dropped) <= 40
 
     simulate(scenario, 0)
 

@@ -477,6 +477,7 @@ async def test_a_lost_connection_is_one_failure_however_many_calls_were_in_progr
     await asyncio.gather(*calls)
     assert node_of(client, "a").statistics.failures == 1
     assert not {EventKind.EJECTED, EventKind.BREAKER} & set(fleet.kinds())
+    await shares(desk, 10)  # `a` catches up on the turns that it missed
     assert await shares(desk, 10) == {"a": 5, "b": 5}
     await fleet.close()
 

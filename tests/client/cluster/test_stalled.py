@@ -156,7 +156,7 @@ def test_a_server_whose_handlers_hang_attracts_no_calls_though_it_answers_pings(
 @pytest.mark.slow
 def test_non_idempotent_calls_are_not_retried_and_new_calls_avoid_a_hung_server() -> None:
     async def scenario(simulation: Simulation) -> None:
-        traffic = SteadyLoad(simulation, timeout_s=30)
+        traffic = SteadyLoad(simulation, RoundRobin(), timeout_s=30)  # it would keep calling the hung server
         async with traffic.client as client:
             await client.ready(Till, nodes=3)
             await traffic.call(2, 200, sales=True)

@@ -1,0 +1,44 @@
+"""Holds a new client's first calls briefly, so that they do not all go to the node that connects first."""
+
+from __future__ import annotations
+
+import contextvars
+from collections.abc import Callable, Sequence
+
+from rpcfw._client.cluster.node import Node
+from rpcfw._core.runtime.peer_timer import PeerTimer
+
+
+class FirstCallWait:
+    """The period from a service's first ready node until the others have connected or failed. It occurs only once.
+
+    Args:
+        limit_s: the maximum length of the period.
+        on_limit: called if the period ends because of that limit.
+    """
+
+    def __init__(self, limit_s: float, on_limit: Callable[[], None]) -> None:
+        self.is_over = not limit_s
+        self._limit_s = limit_s
+        self._on_limit = on_limit
+        self._timer: PeerTimer | None = None
+
+    def update(self, ready: Sequence[Node], connecting: Sequence[Node]) -> None:
+        """Begin or end the period after the nodes have changed. Standby nodes do not prolong it."""
+        if not ready:
+            return
+        priority = ready[0].registration.priority
+        if all(node.registration.priority > priority for node in connecting):
+            self.end()
+        elif self._timer is None:
+            self._timer = PeerTimer(self._limit_s, self._reach_limit, contextvars.Context())
+
+    def end(self) -> None:
+        """Let calls proceed from now on."""
+        self.is_over = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _reach_limit(self) -> None:
+        self.end()
+        self._on_limit()
