@@ -58,6 +58,8 @@ class FileRegistry:
         ```
     """
 
+    empty_is_deliberate = True
+
     def __init__(self, path: str | os.PathLike[str], *, interval_s: float = 1.0) -> None:
         self._path = os.fspath(path)
         if not self._path.lower().endswith(SUFFIXES):

@@ -23,6 +23,9 @@ class Registry(Protocol):
     A registry that only removes servers deliberately, never because a lease expired, may set `authoritative = True`.
     Clients then ignore `ClusterOptions.stale_node_grace_s` and stop calling a removed server immediately.
 
+    While any other registry lists no servers, clients assume that it has lost its data, and keep those that answer.
+    To end that after `stale_node_grace_s`, as for a file that an operator has emptied, set `empty_is_deliberate = True`.
+
     Example:
         ```python
         async for registrations in registry.watch("shop.Orders"):

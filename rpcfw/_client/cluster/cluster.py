@@ -76,6 +76,9 @@ class Cluster(RetryableHandler):
         # servers deliberately.
         if getattr(source, "authoritative", False):
             options = dataclasses.replace(options, stale_node_grace_s=0.0)
+        self.distrusts_empty_list = options.stale_node_grace_s > 0 and not getattr(
+            source, "empty_is_deliberate", False
+        )
         self.wait_for_ready = wait_for_ready
         # Pools send each attempt through this function. `NodeHook` replaces it for transactions.
         self.send_to_node: Callable[..., Any] = lambda node, call: node.handler(call)

@@ -43,7 +43,7 @@ class EventKind(enum.Enum):
     If outlier detection ejects too many nodes, the load balancer ignores the ejections and uses all available nodes.
     """
     REGISTRY = "registry"
-    """The registry became unreachable, or reachable again."""
+    """The registry became unreachable or reachable again, or lists none of the servers that still answer."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

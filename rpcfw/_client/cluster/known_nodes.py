@@ -45,11 +45,13 @@ class PoolOwner(Protocol):
     """The subset of the `Cluster` interface that is needed to share connections and report events."""
 
     # fast_paths: the fast path of each service. Each pool adds and removes its own entry.
+    # distrusts_empty_list: whether a registry that lists no servers is assumed to have lost its data.
 
     options: ClusterOptions
     balancer: Balancer
     client_id: str
     wait_for_ready: bool
+    distrusts_empty_list: bool
     send_to_node: Callable[..., Any]
     fast_paths: dict[str, FastPath]
 
@@ -110,6 +112,7 @@ class KnownNodes:
         self._context: contextvars.Context | None = None
         self._panicking = False  # whether so many nodes are ejected that ejections are ignored
         self._has_listing = False  # whether the registry has answered at least once
+        self._has_outlasted_grace = False  # whether nodes are only kept because the registry lists none
         self._registrations_changed = False
         self._closed = False
         self._node_changes = Notifier()  # truthy while a call is waiting for a node
@@ -136,7 +139,17 @@ class KnownNodes:
     def update(self, registrations: Iterable[Registration]) -> None:
         """Update the service's nodes to match the entries that the service registry currently lists."""
         self._has_listing = True
-        self._change_nodes(self._membership.update(registrations))
+        was_lost = self._is_listing_lost()
+        changes = self._membership.update(registrations)
+        if was_lost and self.listed:
+            # One server has registered again. The others need a full grace period to follow.
+            self._has_outlasted_grace = False
+            for node in self._index.unlisted:
+                node.unlisted_at = self._loop.time()
+        self._change_nodes(changes)
+
+    def _is_listing_lost(self) -> bool:
+        return not self.listed and self._owner.distrusts_empty_list
 
     def _change_nodes(self, changes: Changes) -> None:
         new = []
@@ -279,11 +292,20 @@ class KnownNodes:
 
     def _remove_unlisted(self, now: float) -> None:
         for node in [*self._index.unlisted]:
-            if not node.peer.up or now >= self._end_of_grace(node):
+            is_overdue = now >= self._end_of_grace(node)
+            if self._is_listing_lost() and (node.peer.up or node.peer.is_connecting):
+                if is_overdue:
+                    self._has_outlasted_grace = True
+                    self._emit_event(
+                        EventKind.REGISTRY, "", "lists no servers; keeping those that still answer"
+                    )
+            elif is_overdue or not node.peer.up:
                 self._remove(node, "no longer listed in the registry")
 
     def _end_of_grace(self, node: Node) -> float:
         assert node.unlisted_at is not None
+        if self._has_outlasted_grace:
+            return math.inf
         return node.unlisted_at + self._options.stale_node_grace_s
 
     def _sweep_outliers(self, now: float) -> None:

@@ -54,7 +54,8 @@ class ClusterOptions:
             retries is limited.
         wait_s: how long a call waits for a reachable node before it fails with UNAVAILABLE.
         stale_node_grace_s: how long to keep using a responsive node after the registry stops listing it. This prevents
-            failed calls if the registry loses its data. A server that shuts down notifies clients directly.
+            failed calls if the registry loses its data. A server that shuts down notifies clients directly. While
+            the registry lists no servers at all, responsive nodes are kept without a limit, unless this is 0.
         breaker: a factory for each node's circuit breaker, or None for no breaker.
         method_breaker: a factory for one circuit breaker per method and node, or None for no such breakers.
         is_failure: classifies a call's error. It returns True for a node failure, False for a success, or None to
