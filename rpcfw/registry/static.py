@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Any
@@ -12,6 +13,8 @@ from rpcfw.registry.listing import ANY, Listing
 from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.snapshots import SnapshotHub
+
+_ADDRESS = re.compile(r"\S+:\d+")
 
 
 class StaticRegistry:
@@ -43,7 +46,7 @@ class StaticRegistry:
     def from_url(cls, url: str) -> StaticRegistry:
         """Create a registry from a URL like `static://10.0.0.1:7000,10.0.0.2:7000?scheme=tls&zone=a`.
 
-        The query parameters apply to every endpoint.
+        The query parameters come after the last address, and apply to every endpoint.
 
         Raises:
             ValueError: If the URL is invalid.
@@ -55,6 +58,13 @@ class StaticRegistry:
                 "such as static://10.0.0.1:7000,10.0.0.2:7000"
             )
         options = [option for option in query.split("&") if option]
+        for option in options:
+            if address := _misplaced_address(option):
+                raise ValueError(
+                    f"invalid static registry URL {url!r}: {address} follows the options, which must come last and "
+                    "apply to every address; to give each address its own options, pass separate URLs, such as "
+                    "tcp://10.0.0.1:7000?zone=eu; if the comma is part of a label, write it as %2C"
+                )
         schemes = [option.removeprefix("scheme=") for option in options if option.startswith("scheme=")]
         scheme = schemes[-1] if schemes else "tcp"
         kept = "&".join(option for option in options if not option.startswith("scheme="))
@@ -88,6 +98,17 @@ class StaticRegistry:
 
     def _first_watcher(self, service: str) -> None:
         self._hub.publish(service, self._listing.registrations(service))
+
+
+def _misplaced_address(option: str) -> str:
+    """Return the server address in an option such as `zone=eu,10.0.0.2:7000`, or an empty string if there is none."""
+    value, *items = option.partition("=")[2].split(",")
+    for item in items:
+        address, has_options, _ = item.strip().partition("?")
+        # A label can itself be a list of addresses, as in `peers=a:1,b:2`.
+        if _ADDRESS.fullmatch(address) and (has_options or not _ADDRESS.fullmatch(value)):
+            return address
+    return ""
 
 
 def named(listing: Listing) -> frozenset[str]:

@@ -126,3 +126,26 @@ def test_a_url_without_addresses_is_rejected() -> None:
         ValueError, match=r"URL 'static://'; expected a list of addresses, such as static://10\.0\.0\.1"
     ):
         open_registry("static://")
+
+
+@pytest.mark.parametrize(
+    "addresses",
+    [
+        "10.0.0.1:7000?zone=eu,10.0.0.2:7000?zone=us",
+        "10.0.0.1:7000?zone=eu,10.0.0.2:7000",
+        "10.0.0.1:7000?zone=eu, stock.example:7000 ,10.0.0.3:7000",
+        "10.0.0.1:7000?zone=eu,[fd00::2]:7000&tag=a",
+        "10.0.0.1:7000?zone=eu,tcp://10.0.0.2:7000",
+        "10.0.0.1:7000?weight=3,10.0.0.2:7000?weight=1",
+        "10.0.0.1:7000?admin=10.0.0.1:80,10.0.0.2:7000?admin=10.0.0.2:80",
+    ],
+)
+def test_an_address_after_the_options_is_rejected(addresses: str) -> None:
+    with pytest.raises(ValueError, match=r":7000 follows the options.* separate URLs"):
+        open_registry(f"static://{addresses}")
+
+
+@pytest.mark.parametrize("value", ["a,b", "a:1,b:2", "a%2Cb:2", "why?"])
+async def test_a_label_can_contain_commas_and_addresses(value: str) -> None:
+    snapshot = await anext(open_registry(f"static://10.0.0.1:7000,10.0.0.2:7000?note={value}").watch("any"))
+    assert [entry.endpoint.labels["note"] for entry in snapshot] == [value.replace("%2C", ",")] * 2
