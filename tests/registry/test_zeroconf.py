@@ -57,8 +57,7 @@ class NetworkPlace:
 
     async def crash(self, registry: Registry) -> None:
         assert isinstance(registry, ZeroconfRegistry)
-        library = registry._network._zeroconf
-        assert library is not None
+        (library,) = registry._network._responders
         # Also the library's own answers: other tests on this host ask for servers.
         library.zeroconf.async_send = lambda *what, **how: None  # type: ignore[method-assign]
 
@@ -109,7 +108,7 @@ async def test_deregistration_is_announced_before_the_records_expire(place: Netw
 @pytest.mark.slow
 async def test_a_delayed_answer_does_not_restore_a_withdrawn_registration(place, group):
     async def wait_for_queues(*, has_answers):
-        library = server._network._zeroconf.zeroconf
+        library = server._network._responders[0].zeroconf
         queues = library.out_queue.queue, library.out_delay_queue.queue
         async with asyncio.timeout(30):
             while any(each.answers for queue in queues for each in queue) != has_answers:
@@ -393,8 +392,7 @@ async def test_by_default_nothing_leaves_or_enters_loopback(place: NetworkPlace)
     registry = ZeroconfRegistry.from_url("zeroconf://")
     threads = threading.active_count()
     async with registry.register(registration()):
-        library = registry._network._zeroconf
-        assert library is not None
+        (library,) = registry._network._responders
         assert {sender.sock_name[0] for sender in library.zeroconf.engine.senders} == {"127.0.0.1"}
         known = len(registry._cache)
         registry._network.receive(packet(7099, ""), "192.0.2.77", lambda: pytest.fail("answered"))
@@ -520,8 +518,7 @@ async def test_a_flood_through_the_network_leaves_a_server_where_it_was(
             watch = Watch(place, client)
             await watch.until(registration())
             await attacker.services()
-            library = attacker._network._zeroconf
-            assert library is not None
+            (library,) = attacker._network._responders
             (sender,) = library.zeroconf.engine.senders
             for number, data in enumerate(flood(MAX_IN_ALL - 10, group)):  # leaves room for true ones
                 sender.transport.sendto(data, ("224.0.0.251", 5353))

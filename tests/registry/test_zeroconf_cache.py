@@ -222,3 +222,62 @@ def test_an_announcement_survives_a_round_trip(labels: dict[str, str], service: 
     entry = Registration(service, Endpoint("tcp", str(HERE), 7001, weight=weight, labels=kept), "2", "i", 0.1)
     assert registration_of(txt_of(entry, "g"), HERE, 7001, "g") == entry
     assert registration_of(txt_of(entry, "g"), HERE, 7001, "other") is None
+
+
+def test_a_packet_without_the_srv_record_keeps_its_ttl(cache: RegistrationCache) -> None:
+    cache.update({"one": said(registration(), addresses=())}, 100.0)
+    for _ in range(2):  # completes the registration, then refreshes it
+        cache.update({"one": Announcement(Parts(addresses=(HERE,)))}, 100.0)
+        assert cache.next_expiry() == 115.0
+
+
+def announce(
+    cache: RegistrationCache, urls: list[str], source: str, now: float = 100.0, instance: str = "a"
+) -> set[str]:
+    """Receive one server's endpoints from `source`, and return the changed services."""
+    announcements = {}
+    for url in urls:
+        entry = Registration("shop.Orders", Endpoint.parse(url), instance=instance)
+        announcement = said(entry, addresses=(ipaddress.ip_address(entry.endpoint.host),))
+        announcement.source = ipaddress.ip_address(source)
+        announcements[instance + url] = announcement
+    return cache.update(announcements, now)
+
+
+def listed(cache: RegistrationCache) -> list[str]:
+    return sorted(str(entry.endpoint) for entry in cache.of("shop.Orders"))
+
+
+def test_a_server_is_listed_at_the_lowest_address_that_it_still_sends_from(cache: RegistrationCache) -> None:
+    urls = ["tcp://10.0.0.1:7000", "tcp://10.1.0.1:7000", "tcp://[fd00::1]:7000"]
+    for source in ("fd00::1", "10.1.0.1", "fd00::1"):
+        announce(cache, urls, source)
+    assert announce(cache, urls, "fd00::1", now=110.0) == set()
+    assert listed(cache) == ["tcp://10.1.0.1:7000"]
+    assert announce(cache, urls, "fd00::1", now=116.0) == {"shop.Orders"}
+    assert listed(cache) == ["tcp://[fd00::1]:7000"]
+
+
+def test_servers_that_share_a_bridge_address_stay_apart(cache: RegistrationCache) -> None:
+    for host in ("192.168.0.1", "192.168.0.2"):
+        announce(cache, ["tcp://172.17.0.1:7000", f"tcp://{host}:7000"], host, instance=host)
+    assert listed(cache) == ["tcp://192.168.0.1:7000", "tcp://192.168.0.2:7000"]
+
+
+@pytest.mark.parametrize(
+    ("second", "source", "instance"),
+    [
+        pytest.param("tcp://10.0.0.2:7000", "10.0.0.9", "a", id="proxies"),
+        pytest.param("tcp://10.0.0.2:7000", "10.0.0.1", "", id="no instance"),
+        pytest.param("tcp://10.0.0.2:7001", "10.0.0.1", "a", id="port"),
+        pytest.param("udp://10.0.0.2:7000", "10.0.0.1", "a", id="scheme"),
+        pytest.param("tcp://10.0.0.2:7000?zone=b", "10.0.0.1", "a", id="label"),
+        pytest.param("tcp://10.0.0.2:7000?weight=1", "10.0.0.1", "a", id="weight"),
+    ],
+)
+def test_endpoints_that_are_not_interchangeable_are_all_listed(
+    cache: RegistrationCache, second: str, source: str, instance: str
+) -> None:
+    urls = ["tcp://10.0.0.1:7000", second]
+    announce(cache, urls, source, instance=instance)
+    assert listed(cache) == urls

@@ -45,6 +45,9 @@ _MIN_ROUNDS = 3
 _SECOND_QUERY_S = 2.0
 _QUERY_INTERVAL_S = 30.0
 """Interval between queries that check whether multicast works. Servers also announce themselves periodically."""
+_ADDRESS_POLL_S = 2.0
+_MAX_HOST_ADDRESSES = 16
+"""Maximum number of addresses to announce for a wildcard listener. Each one is announced on every interface."""
 _GAP_S = 0.05
 """Minimum time between snapshots, so that bursts of changes are combined."""
 _SHORTEST_WAIT_S = 0.02
@@ -55,7 +58,7 @@ class ZeroconfRegistry:
     """A registry that uses multicast DNS to find servers on this host or the local network.
 
     Args:
-        interface: The local IP address of the interface to use, or `all`.
+        interface: The local IP address of the interface to use, or `all` to follow this host's IPv4 and IPv6 addresses.
         group: A name that isolates servers and clients from those in other groups.
         ttl_s: How long a registration remains after its server dies, in whole seconds from 1 to 120. Servers announce
             themselves three times within this period. Clients usually detect a crash sooner through heartbeats.
@@ -154,6 +157,14 @@ class ZeroconfRegistry:
             )
         return self._lease_keeper.register(registration)
 
+    def host_addresses(self) -> list[str]:
+        """Return this host's current addresses on the registry's interfaces, omitting those that clients reject.
+
+        `rpcfw.register` announces them for a server that listens on a wildcard address.
+        """
+        ips = dict.fromkeys(address.ip for address in self._network.current_addresses())
+        return [str(ip) for ip in filter(credible(self._network.interface), ips)][:_MAX_HOST_ADDRESSES]
+
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
         """Yield a service's registrations whenever they change.
 
@@ -242,6 +253,7 @@ class ZeroconfRegistry:
         is_first_query = True
         loop = asyncio.get_running_loop()
         while True:
+            addresses = self._network.current_addresses()
             try:
                 await self._query()
             except StoreUnavailable as error:
@@ -256,8 +268,10 @@ class ZeroconfRegistry:
             if not self._settled.is_set():
                 await self._settle()
             interval_s = _QUERY_INTERVAL_S * rng.uniform(0.8, 1.0)
-            await self._expire_until(loop.time() + (_SECOND_QUERY_S if is_first_query else interval_s))
-            is_first_query = False
+            query_at = loop.time() + (_SECOND_QUERY_S if is_first_query else interval_s)
+            while loop.time() < query_at and addresses == self._network.current_addresses():
+                await self._expire_until(min(query_at, loop.time() + _ADDRESS_POLL_S))
+            is_first_query = addresses != self._network.current_addresses()
 
     async def _settle(self) -> None:
         """Wait for servers to respond to the first multicast DNS query.

@@ -7,7 +7,7 @@ are limited. When a limit is reached, existing registrations are kept and new on
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.registration import Registration
@@ -32,6 +32,22 @@ class _Entry:
     until: float
     sequence: int
     """The order of arrival, which decides between duplicates with the same start time."""
+    ttl_s: float
+    source: Address | None = None
+    """The registration's address, if the server has sent from it within the TTL. Such an address is reachable."""
+    source_until: float = 0.0
+
+    def refresh(self, source: Address | None, ttl_s: float, now: float) -> bool:
+        """Record an announcement from `source`, and return whether the entry's `source` has changed."""
+        self.ttl_s = ttl_s
+        self.until = now + ttl_s
+        before = self.source
+        if str(source) == self.registration.endpoint.host:
+            self.source = source
+            self.source_until = self.until
+        elif now >= self.source_until:
+            self.source = None
+        return self.source != before
 
 
 class RegistrationCache:
@@ -48,7 +64,7 @@ class RegistrationCache:
         self._entries: dict[str, _Entry] = {}
         self._labels: dict[str, set[str]] = {}
         """The DNS labels of each service's registrations. A label identifies one registration."""
-        self._incomplete: dict[str, Parts] = {}
+        self._incomplete: dict[str, Announcement] = {}
         self._warned: set[str] = set()
         self._sequence = 0
         self._frozen_until = 0.0
@@ -58,11 +74,11 @@ class RegistrationCache:
     def of(self, service: str) -> frozenset[Registration]:
         """Return the registrations of a service.
 
-        If there are duplicates, only the registration of the most recently started server is included.
+        If there are duplicates, only the registration of the most recently started server is included. A server with
+        several addresses is listed at the lowest one that it sends from.
         """
         chosen: dict[str, _Entry] = {}
-        for label in self._labels.get(service, ()):
-            entry = self._entries[label]
+        for entry in _one_per_server(self._entries[label] for label in self._labels.get(service, ())):
             other = chosen.get(entry.registration.key)
             if other is None or _recency(other) < _recency(entry):
                 chosen[entry.registration.key] = entry
@@ -99,7 +115,10 @@ class RegistrationCache:
 
     def _merge(self, label: str, announcement: Announcement, now: float) -> set[str]:
         known = self._entries.get(label)
-        parts = known.parts if known is not None else self._incomplete.pop(label, Parts())
+        previous = known or self._incomplete.pop(label, Announcement())
+        parts = previous.parts
+        # The TTL comes from the SRV record, which can be in another packet of a long answer.
+        ttl_s = min(max(announcement.ttl_s or previous.ttl_s, SHORTEST_TTL_S), LONGEST_TTL_S)
         merged = Parts(
             announcement.parts.txt if announcement.parts.txt is not None else parts.txt,
             announcement.parts.port or parts.port,
@@ -108,13 +127,11 @@ class RegistrationCache:
         if not merged.complete:
             if len(self._incomplete) >= MAX_INCOMPLETE:
                 del self._incomplete[next(iter(self._incomplete))]
-            self._incomplete[label] = merged
+            self._incomplete[label] = Announcement(merged, ttl_s)
             return set()
-        # The TTL comes from the SRV record. It is 0 for a packet without one, so the minimum applies.
-        ttl_s = min(max(announcement.ttl_s, SHORTEST_TTL_S), LONGEST_TTL_S)
         if known is not None and merged == known.parts:
-            known.until = now + ttl_s
-            return set()
+            source_changed = known.refresh(announcement.source, ttl_s, now)
+            return {known.registration.service} if source_changed else set()
         registration = self._registration(label, merged)
         if registration is None:
             return self._remove(label)
@@ -126,16 +143,15 @@ class RegistrationCache:
         if known is None and not self._has_room(service):
             return changed
         self._sequence += 1
-        self._entries[label] = _Entry(merged, registration, now + ttl_s, self._sequence)
+        entry = self._entries[label] = _Entry(merged, registration, now + ttl_s, self._sequence, ttl_s)
+        entry.refresh(announcement.source, ttl_s, now)
         self._labels.setdefault(service, set()).add(label)
         return changed | {service}
 
     def _registration(self, label: str, parts: Parts) -> Registration | None:
         assert parts.txt is not None
         # Use the lowest address, with IPv4 first, so that the choice does not depend on the order of the records.
-        credible = sorted(
-            filter(self._credible, parts.addresses), key=lambda address: (address.version, int(address))
-        )
+        credible = sorted(filter(self._credible, parts.addresses), key=_address_order)
         try:
             if not credible:
                 raise ValueError(
@@ -196,6 +212,33 @@ class RegistrationCache:
         if not self._entries:
             return None
         return max(min(entry.until for entry in self._entries.values()), self._frozen_until)
+
+
+def _address_order(address: Address) -> tuple[int, int]:
+    return address.version, int(address)
+
+
+def _one_per_server(entries: Iterable[_Entry]) -> Iterator[_Entry]:
+    """Yield the entries, reducing those that only differ in their host to the lowest address that is a source.
+
+    If a server sends from none of its addresses, as behind proxies, any of them may be the reachable one. All are kept.
+    """
+    servers: dict[Hashable, list[_Entry]] = {}
+    for entry in entries:
+        servers.setdefault(_server_key(entry.registration), []).append(entry)
+    for alternatives in servers.values():
+        sources = [entry.source for entry in alternatives if entry.source is not None]
+        lowest = min(sources, key=_address_order, default=None)
+        yield from (entry for entry in alternatives if entry.source == lowest)
+
+
+def _server_key(registration: Registration) -> Hashable:
+    """Return a value that is equal for the registrations of one server that only differ in their host."""
+    if not registration.instance:
+        return registration
+    endpoint = registration.endpoint
+    options = endpoint.scheme, endpoint.port, endpoint.weight, frozenset(endpoint.labels.items())
+    return registration.instance, registration.started_at, registration.version, options
 
 
 def _recency(entry: _Entry) -> tuple[float, int]:

@@ -24,17 +24,16 @@ from zeroconf import (  # type: ignore[attr-defined]  # as above
     DNSQuestion,
     DNSService,
     DNSText,
-    InterfaceChoice,
     ServiceInfo,
 )
 from zeroconf.asyncio import AsyncZeroconf
 
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw.registry.remote import StoreUnavailable
+from rpcfw.registry.zeroconf.addresses import ALL, LocalAddress, local_addresses, sources_among
 from rpcfw.registry.zeroconf.query import OneShotQuerier
 from rpcfw.registry.zeroconf.records import MARK, RESPONSE_FLAG, TYPE, Address, Announcement, label_in
 
-ALL = "all"
 MAX_PACKET_BYTES = 2048
 """Maximum size of an accepted packet. Outgoing packets are at most 1,460 bytes, even with several registrations."""
 PACKETS_PER_S = 1000
@@ -47,7 +46,6 @@ _FIX = (
 )
 
 Received = Callable[[Mapping[str, Announcement]], None]
-IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class MulticastNetwork:
@@ -63,10 +61,12 @@ class MulticastNetwork:
         self.interface = interface
         self._received = received
         self._overrun = overrun
-        self._zeroconf: AsyncZeroconf | None = None
+        # One for each IP version, because some systems cannot join IPv4 groups on the library's dual-stack socket.
+        self._responders: list[AsyncZeroconf] = []
+        self._announced: dict[str, ServiceInfo] = {}
         self._querier = OneShotQuerier(lambda data, source: self.receive(data, source, _nothing), new_rng())
         self._opening = asyncio.Lock()
-        self._networks: tuple[IpNetwork, ...] = ()
+        self._addresses: tuple[LocalAddress, ...] = ()  # as of the time when the sockets were opened
         # A token bucket: the number of packets that may still be accepted, as of `_counted_at`.
         self._budget = float(BURST)
         self._counted_at = 0.0
@@ -78,67 +78,92 @@ class MulticastNetwork:
         """The error message to use if this process does not receive its own packets."""
         return f"multicast DNS on {self.interface} is not working: this process did not receive its own packets; {_FIX}"
 
+    def current_addresses(self) -> tuple[LocalAddress, ...]:
+        """Return the selected addresses of this host, or the previous ones if the system cannot list them now."""
+        try:
+            return local_addresses(self.interface)
+        except OSError:  # for example, the process is out of file descriptors
+            return self._addresses
+
     async def open(self) -> None:
-        """Open the sockets if they are closed, or raise `StoreUnavailable`."""
+        """Open the sockets if they are closed or this host's addresses have changed, or raise `StoreUnavailable`."""
         async with self._opening:
-            if self._zeroconf is not None:
+            addresses = self.current_addresses()
+            if self._responders and addresses == self._addresses:
                 return
-            interfaces: Any = InterfaceChoice.All if self.interface == ALL else [self.interface]
-            self._networks = networks_of(self.interface)
-            if not self._networks:
+            await self._close()
+            self._addresses = addresses
+            if not addresses and self.interface == ALL:
+                raise StoreUnavailable("this host has no IP address")
+            if not addresses:
                 raise StoreUnavailable(f"{self.interface} is not an address of this host; {_FIX}")
             try:
-                opened = AsyncZeroconf(interfaces=interfaces)
-            except (OSError, RuntimeError) as error:
-                raise StoreUnavailable(
-                    f"multicast DNS on {self.interface} failed to start: {error}; {_FIX}"
-                ) from error
-            try:
-                await opened.zeroconf.async_wait_for_start()
-                if not opened.zeroconf.engine.senders:
-                    raise StoreUnavailable(f"{self.interface} does not support multicast; {_FIX}")
-                for reader in opened.zeroconf.engine.readers:
-                    inner = reader.transport.get_protocol()
-                    reader.transport.set_protocol(_PacketFilter(self, inner))
-                await self._open_querier(opened)
+                await self._open_sockets()
             except BaseException:
-                await opened.async_close()
+                await self._close()
                 raise
-            self._zeroconf = opened
 
-    async def _open_querier(self, opened: AsyncZeroconf) -> None:
-        senders = [sender.transport.get_extra_info("socket") for sender in opened.zeroconf.engine.senders]
+    async def _open_sockets(self) -> None:
+        problem = f"{self.interface} does not support multicast"
+        for version in (4, 6):
+            if sources := sources_among(self._addresses, version):
+                try:
+                    await self._open_responder(sources)
+                except (OSError, RuntimeError) as error:  # the other IP version may still work
+                    problem = f"multicast DNS on {self.interface} failed to start: {error}"
+        senders = [sender for responder in self._responders for sender in responder.zeroconf.engine.senders]
+        if not senders:
+            raise StoreUnavailable(f"{problem}; {_FIX}")
         try:
-            await self._querier.open(senders)
+            await self._querier.open(sender.transport.get_extra_info("socket") for sender in senders)
         except OSError as error:
             raise StoreUnavailable(
                 f"multicast DNS on {self.interface} failed to start: {error}; {_FIX}"
             ) from error
 
+    async def _open_responder(self, sources: list[str]) -> None:
+        responder = AsyncZeroconf(interfaces=sources)
+        try:
+            await responder.zeroconf.async_wait_for_start()
+        except BaseException:
+            await responder.async_close()
+            raise
+        self._responders.append(responder)
+        for reader in responder.zeroconf.engine.readers:
+            inner = reader.transport.get_protocol()
+            reader.transport.set_protocol(_PacketFilter(self, inner))
+        for info in self._announced.values():
+            responder.zeroconf.registry.async_update(info)
+
     async def close(self) -> None:
         """Close the sockets. Safe to call more than once. They can be reopened with `open()`."""
         async with self._opening:
-            self._querier.close()
-            opened, self._zeroconf = self._zeroconf, None
-            if opened is not None:
-                # This method is also called to recover from errors, which must not withdraw any registrations.
-                # `async_close` would send goodbye packets for the entries of the library's registry, so empty it first.
-                opened.zeroconf.registry.async_remove(opened.zeroconf.registry.async_get_service_infos())
-                await opened.async_close()
+            await self._close()
+
+    async def _close(self) -> None:
+        self._querier.close()
+        while self._responders:
+            responder = self._responders.pop()
+            # Reopening the sockets must not withdraw any registrations. `async_close` would send goodbye packets for
+            # the entries of the library's registry, so empty it first.
+            responder.zeroconf.registry.async_remove(responder.zeroconf.registry.async_get_service_infos())
+            await responder.async_close()
 
     # ------------------------------------------------------------------------------------ sending
 
     def announce(self, info: ServiceInfo) -> None:
         """Announce a registration and start answering queries for it, replacing any record with the same name."""
-        if self._zeroconf is not None:
-            self._zeroconf.zeroconf.registry.async_update(info)
+        self._announced[info.name] = info
+        for responder in self._responders:
+            responder.zeroconf.registry.async_update(info)
             # The second argument overrides the TTL. None keeps the TTLs in `info`.
-            self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, None))
+            _send(responder, responder.zeroconf.generate_service_broadcast(info, None))
 
     def retract(self, info: ServiceInfo) -> None:
         """Withdraw a registration by sending a multicast DNS goodbye packet (a record with a TTL of 0)."""
-        if self._zeroconf is not None:
-            library = self._zeroconf.zeroconf
+        self._announced.pop(info.name, None)
+        for responder in self._responders:
+            library = responder.zeroconf
             library.registry.async_remove(info)
             # An answer can be queued for over a second, and would restore the registration after the goodbye.
             for pending in (*library.out_queue.queue, *library.out_delay_queue.queue):
@@ -149,14 +174,14 @@ class MulticastNetwork:
                     *info.dns_addresses(),
                 ):
                     pending.answers.pop(record, None)
-            self.send(library.generate_service_broadcast(info, 0))
+            _send(responder, library.generate_service_broadcast(info, 0))
 
     def query_directly(self, known: Mapping[str, float]) -> None:
         """Send a one-shot multicast DNS query, which servers answer immediately by unicast.
 
         See `OneShotQuerier.query`.
         """
-        if self._zeroconf is not None:
+        if self._responders:
             self._querier.query(known)
 
     def query(self) -> None:
@@ -164,13 +189,8 @@ class MulticastNetwork:
         # The argument holds the DNS header flags, which are 0 for a query.
         out = DNSOutgoing(0)
         out.add_question(DNSQuestion(TYPE, _TYPE_PTR, _CLASS_IN))
-        self.send(out)
-
-    def send(self, out: DNSOutgoing) -> None:
-        """Send a multicast DNS message."""
-        if self._zeroconf is not None:
-            with contextlib.suppress(OSError):  # treat as packet loss
-                self._zeroconf.zeroconf.async_send(out)
+        for responder in self._responders:
+            _send(responder, out)
 
     # ------------------------------------------------------------------------------------ receiving
 
@@ -180,7 +200,8 @@ class MulticastNetwork:
         Queries are handled by the `answer` callback, and responses are passed to the `received` callback. Packets that
         are invalid, come from another network or exceed the rate limit are dropped.
         """
-        if len(data) > MAX_PACKET_BYTES or len(data) < _DNS_HEADER_BYTES or not self._is_local_source(source):
+        sender = self._local_source(source)
+        if sender is None or not _DNS_HEADER_BYTES <= len(data) <= MAX_PACKET_BYTES:
             return
         is_response = bool(data[2] & RESPONSE_FLAG)
         # Drop the responses of other programs. Queries are kept even without `MARK`, because a query for a server's
@@ -197,14 +218,17 @@ class MulticastNetwork:
             return
         message = DNSIncoming(data)
         if message.valid and (announcements := announcements_in(message)):
+            for announcement in announcements.values():
+                announcement.source = sender
             self._received(announcements)
 
-    def _is_local_source(self, source: str) -> bool:
+    def _local_source(self, source: str) -> Address | None:
+        """Parse a packet's source address. Return `None` if it is outside the selected networks."""
         try:
             address = ipaddress.ip_address(source.partition("%")[0])
         except ValueError:
-            return False
-        return any(address in network for network in self._networks)
+            return None
+        return address if any(address in local.network for local in self._addresses) else None
 
     def _within_rate_limit(self) -> bool:
         now = asyncio.get_running_loop().time()
@@ -214,6 +238,11 @@ class MulticastNetwork:
             return False
         self._budget -= 1
         return True
+
+
+def _send(responder: AsyncZeroconf, out: DNSOutgoing) -> None:
+    with contextlib.suppress(OSError):  # treat as packet loss
+        responder.zeroconf.async_send(out)
 
 
 def _nothing() -> None:
@@ -261,23 +290,6 @@ def announcements_in(message: DNSIncoming) -> dict[str, Announcement]:
     return {
         label: announcement for label, announcement in announcements.items() if announcement != Announcement()
     }
-
-
-def networks_of(interface: str) -> tuple[IpNetwork, ...]:
-    """Return the IP networks from which packets are accepted.
-
-    This is the network of the given interface, or every local network if the interface is `all`.
-    """
-    import ifaddr
-
-    networks: list[IpNetwork] = []
-    for adapter in ifaddr.get_adapters():
-        for found in adapter.ips:
-            # ifaddr represents an IPv6 address as a tuple of the address, the flow info and the scope ID.
-            text = found.ip if isinstance(found.ip, str) else found.ip[0]
-            if interface in (ALL, text):
-                networks.append(ipaddress.ip_network(f"{text}/{found.network_prefix}", strict=False))
-    return tuple(networks)
 
 
 def checked(interface: str) -> str:

@@ -42,6 +42,7 @@ _MULTICAST_OPTIONS = {
     ),
 }
 _TYPE_PTR, _CLASS_IN = 12, 1
+_QUERY_IDS = 1 << 16
 _REMEMBERED = 8
 """The number of recent queries whose answers are accepted."""
 _MAX_KNOWN = 40
@@ -95,15 +96,10 @@ class OneShotQuerier:
         `known` maps the DNS label of each cached server to its remaining TTL in seconds.
         """
         number = self._rng.getrandbits(16)
-        # 0 means no header flags. With `multicast=True`, the library would send 0 instead of the query ID.
-        question = DNSOutgoing(0, multicast=False, id_=number)
-        question.add_question(DNSQuestion(TYPE, _TYPE_PTR, _CLASS_IN))
-        for label, left_s in itertools.islice(known.items(), _MAX_KNOWN):
-            pointer = DNSPointer(TYPE, _TYPE_PTR, _CLASS_IN, max(0, round(left_s)), f"{label}.{TYPE}")
-            # A time of 0 makes the library send the TTL as it is, without checking for expiry.
-            question.add_answer_at_time(pointer, 0)
         self._recent.append(number.to_bytes(2))
-        for transport in self._transports:
+        for offset, transport in enumerate(self._transports):
+            # Each interface gets its own ID, because a responder on several of them ignores identical packets.
+            question = _question((number + offset) % _QUERY_IDS, known)
             group = _GROUPS[transport.get_extra_info("socket").family]
             # An IPv6 socket address also has a flow info and a scope ID.
             scope = transport.get_extra_info("sockname")[2:]
@@ -114,8 +110,23 @@ class OneShotQuerier:
     def receive(self, data: bytes, source: tuple[Any, ...]) -> None:
         """Pass a UDP packet to the `answered` callback if it is a response to a recent DNS query."""
         # Responders send from port 5353, and repeat the query ID in the first two bytes.
-        if source[1] == PORT and len(data) > 2 and data[2] & RESPONSE_FLAG and data[:2] in self._recent:
+        if source[1] == PORT and len(data) > 2 and data[2] & RESPONSE_FLAG and self._is_recent(data[:2]):
             self._answered(data, str(source[0]))
+
+    def _is_recent(self, query_id: bytes) -> bool:
+        offsets = ((int.from_bytes(query_id) - int.from_bytes(first)) % _QUERY_IDS for first in self._recent)
+        return any(offset < max(1, len(self._transports)) for offset in offsets)
+
+
+def _question(query_id: int, known: Mapping[str, float]) -> DNSOutgoing:
+    # 0 means no header flags. With `multicast=True`, the library would send 0 instead of the query ID.
+    question = DNSOutgoing(0, multicast=False, id_=query_id)
+    question.add_question(DNSQuestion(TYPE, _TYPE_PTR, _CLASS_IN))
+    for label, left_s in itertools.islice(known.items(), _MAX_KNOWN):
+        pointer = DNSPointer(TYPE, _TYPE_PTR, _CLASS_IN, max(0, round(left_s)), f"{label}.{TYPE}")
+        # A time of 0 makes the library send the TTL as it is, without checking for expiry.
+        question.add_answer_at_time(pointer, 0)
+    return question
 
 
 class _AnswerReceiver(asyncio.DatagramProtocol):

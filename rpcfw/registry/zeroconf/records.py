@@ -155,6 +155,8 @@ class Announcement:
     parts: Parts = dataclasses.field(default_factory=Parts)
     ttl_s: float = 0.0
     goodbye: bool = False
+    source: Address | None = None
+    """The address that the packet was sent from."""
 
 
 def label_in(name: str, suffix: str) -> str:
