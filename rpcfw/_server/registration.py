@@ -19,11 +19,13 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.registry.refusal import RefusedRegistration
+from rpcfw.transport.tcp import IPV6_ONLY
 
 logger = get_logger("rpcfw")
 
 _RETRY_S = 1.0
 """The delay after a failed registration attempt."""
+_ADDRESS_POLL_S = 2.0
 _WILDCARDS = ("0.0.0.0", "::", "")
 
 
@@ -48,6 +50,15 @@ class ListeningServer(Protocol):
 
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
         """Register a function to call at the start of a graceful shutdown."""
+        ...
+
+
+@runtime_checkable
+class HostAddressSource(Protocol):
+    """A registry that can supply the addresses of a server that listens on a wildcard address."""
+
+    def host_addresses(self) -> Sequence[str]:
+        """Return the IP addresses at which the registry's clients may currently reach this host."""
         ...
 
 
@@ -87,10 +98,13 @@ class ServiceRegistration:
         self._leaving = asyncio.Event()
         self._wakeup = asyncio.Event()  # set to leave, or to update the registrations
         self._is_registering = True
+        self._started_at = 0.0
+        self._last_advertised: Sequence[Endpoint] = ()
         self.registrations: tuple[Registration, ...] = ()
         self.registered = asyncio.Event()
 
     async def __aenter__(self) -> Self:
+        self._started_at = wall_clock()
         try:
             self.registrations = self._make_registrations()
         except ValueError:
@@ -117,6 +131,11 @@ class ServiceRegistration:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.leave()
+
+    @property
+    def resolves_wildcards(self) -> bool:
+        """Whether this host's current addresses are registered in place of a wildcard address."""
+        return not self._endpoints and isinstance(self._registry, HostAddressSource)
 
     def refusal(self, endpoint: str | Endpoint) -> str:
         """Return a message that explains why the registry is read-only, or an empty string if it is writable.
@@ -158,6 +177,7 @@ class ServiceRegistration:
         Only the command line calls this, in `_cli/serve/registrations.py`.
         """
         if self._task is not None:
+            self._started_at = wall_clock()
             self._wakeup.set()
 
     async def _run(self) -> None:
@@ -166,18 +186,42 @@ class ServiceRegistration:
         Registration and deregistration run in the same task, because some registries require this.
         """
         async with contextlib.AsyncExitStack() as stack:
+            await self._wait_for_address()
             for registration in self.registrations:
                 await self._enter(stack, registration)
             self.registered.set()
             self._tried.set()
             while True:
                 self._is_registering = False
-                await self._wakeup.wait()
+                await self._wait_for_change()
                 if self._leaving.is_set():
                     return
                 self._wakeup.clear()
                 self._is_registering = True
                 await self._replace(stack)
+
+    async def _wait_for_address(self) -> None:
+        """Wait until a server that only listens on wildcard addresses has an address to register."""
+        if self.registrations or not self._server.specs:
+            return
+        logger.warning(
+            "%s is not registered yet: this host has no matching address on the registry's interfaces; waiting for one",
+            self._server.endpoints[0].address,
+        )
+        self._tried.set()
+        while not self.registrations:
+            await asyncio.sleep(_ADDRESS_POLL_S)
+            self.registrations = self._make_registrations()
+
+    async def _wait_for_change(self) -> None:
+        """Wait until `_wakeup` is set, or a wildcard address resolves to other addresses than the registered ones."""
+        is_polling = self.resolves_wildcards and any(map(_is_wildcard, self._server.endpoints))
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_ADDRESS_POLL_S if is_polling else None):
+                    await self._wakeup.wait()
+            if self._wakeup.is_set() or self._advertised() != self._last_advertised:
+                return
 
     async def _replace(self, held: contextlib.AsyncExitStack) -> None:
         """Replace the registrations in `held` with the server's current ones.
@@ -227,6 +271,18 @@ class ServiceRegistration:
         if error is not None:
             logger.error("%s is no longer registered: %s", self._server, error, exc_info=error)
 
+    def _advertised(self) -> Sequence[Endpoint]:
+        """Return the endpoints that clients should currently connect to."""
+        if self._endpoints or not isinstance(self._registry, HostAddressSource):
+            return self._endpoints or self._server.endpoints
+        endpoints: list[Endpoint] = []
+        for endpoint in self._server.endpoints:
+            if _is_wildcard(endpoint):
+                endpoints += _resolve_wildcard(endpoint, self._registry.host_addresses())
+            else:
+                endpoints.append(endpoint)
+        return endpoints
+
     def _make_registrations(self) -> tuple[Registration, ...]:
         server = self._server
         if not server.endpoints:
@@ -234,7 +290,7 @@ class ServiceRegistration:
                 f"{server!r} is not serving yet; start the server before registering it, as in `async with server, "
                 "rpcfw.register(server, registry)`"
             )
-        endpoints = self._endpoints or server.endpoints
+        endpoints = self._last_advertised = self._advertised()
         only_speaks_grpc = all(endpoint.is_grpc for endpoint in server.endpoints)
         for endpoint in endpoints:
             if only_speaks_grpc and not endpoint.is_grpc:
@@ -242,15 +298,18 @@ class ServiceRegistration:
                     f"cannot advertise {endpoint.address}, because the server only speaks gRPC; "
                     "advertise a grpc:// or grpcs:// address"
                 )
-            if endpoint.host in _WILDCARDS and endpoint.scheme in NETWORK_SCHEMES:
+            if _is_wildcard(endpoint):
                 raise ValueError(
                     f"{endpoint.address} is a wildcard address that clients cannot connect to; use the advertise "
                     f"argument to set a reachable address, such as {endpoint.scheme}://10.0.0.5:{endpoint.port}"
                 )
-        started_at = wall_clock()
         return tuple(
             Registration(
-                spec.name, self._with_weight_and_labels(endpoint), spec.version, server.instance, started_at
+                spec.name,
+                self._with_weight_and_labels(endpoint),
+                spec.version,
+                server.instance,
+                self._started_at,
             )
             for spec in server.specs
             for endpoint in endpoints
@@ -258,6 +317,21 @@ class ServiceRegistration:
 
 
 Membership = ServiceRegistration  # former name
+
+
+def _is_wildcard(endpoint: Endpoint) -> bool:
+    return endpoint.host in _WILDCARDS and endpoint.scheme in NETWORK_SCHEMES
+
+
+def _resolve_wildcard(wildcard: Endpoint, hosts: Sequence[str]) -> list[Endpoint]:
+    """Return an endpoint for each of the IP addresses at which a wildcard listener accepts connections."""
+    labels = dict(wildcard.labels)
+    is_ipv6_only = labels.pop(IPV6_ONLY, "") == "1"
+    if wildcard.host != "::":
+        hosts = [host for host in hosts if ":" not in host]
+    elif is_ipv6_only:
+        hosts = [host for host in hosts if ":" in host]
+    return [dataclasses.replace(wildcard, host=host, labels=MappingProxyType(labels)) for host in hosts]
 
 
 def register(
@@ -281,15 +355,15 @@ def register(
     Args:
         server: the server to register. It must be running when the block is entered.
         registry: a registry object or URL. A registry opened from a URL is closed when the block exits.
-        advertise: the endpoints that clients should connect to. Set this if the server listens on 0.0.0.0 or is behind
-            a proxy or NAT.
+        advertise: the endpoints that clients should connect to. Set this if the server is behind a proxy or NAT, or if
+            it listens on 0.0.0.0 and the registry is not zeroconf, which announces the host's current addresses.
         weight: the server's share of calls relative to other servers. Defaults to the endpoint's weight, usually 100.
         labels: labels for routers, such as a zone or tag. They are added to the endpoint's labels.
 
     Raises:
         TypeError: an argument has the wrong type.
         ValueError: the URL is not a registry URL, or the weight is negative. Also raised on entering if the server is
-            not running, or if it listens on a wildcard address and `advertise` is not set.
+            not running, or if it listens on a wildcard address and the registry requires `advertise`.
         RpcError: FAILED_PRECONDITION if the registry is read-only.
     """
     if not isinstance(server, ListeningServer):

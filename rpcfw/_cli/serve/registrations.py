@@ -63,13 +63,18 @@ class Registrations:
             CommandError: If clients could not connect to the endpoints, or a registry is read-only.
         """
         endpoints = [_parsed(url) for url in listen]
-        if self._memberships and not self._options.advertise:
+        if self._requires_specific_address():
             for endpoint in endpoints:
                 _reject_wildcard(endpoint)
         for url, membership in self._memberships:
             why = membership.refusal(endpoints[0] if endpoints else DEFAULT_ENDPOINT)
             if why:
                 raise CommandError(f"--register {shown(url)}: {why}")
+
+    def _requires_specific_address(self) -> bool:
+        if self._options.advertise:
+            return False
+        return not all(membership.resolves_wildcards for _, membership in self._memberships)
 
     def checks(self) -> ServerChecks:
         """Create the liveness and readiness checks of the server and its registrations."""
@@ -105,7 +110,7 @@ class Registrations:
             CommandError: If clients could not connect to the server's endpoints.
             RpcError: If a registry is read-only.
         """
-        if self._memberships and not self._options.advertise:
+        if self._requires_specific_address():
             for endpoint in self._server.endpoints:
                 _reject_wildcard(endpoint)
         entering = (self._stack.enter_async_context(membership) for _, membership in self._memberships)
@@ -117,6 +122,8 @@ class Registrations:
         for url, membership in self._memberships:
             if membership.registered.is_set():
                 say(f"registered at {shown(url)}")
+            elif not membership.registrations:
+                say(f"not registered at {shown(url)} yet: waiting for a network address")
             else:
                 say(f"not registered at {shown(url)} yet: the registry is unreachable; retrying")
 
