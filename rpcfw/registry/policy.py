@@ -24,7 +24,7 @@ class Registry(Protocol):
     Clients then ignore `ClusterOptions.stale_node_grace_s` and stop calling a removed server immediately.
 
     While any other registry lists no servers, clients assume that it has lost its data, and keep those that answer.
-    To end that after `stale_node_grace_s`, as for a file that an operator has emptied, set `empty_is_deliberate = True`.
+    To end that after `stale_node_grace_s`, as for a file that an operator edits, set `empty_is_deliberate = True`.
 
     Example:
         ```python

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Protocol, runtime_checkable
 
 from rpcfw._core.call import Call
 from rpcfw.balancer.policy import Node
@@ -22,4 +22,13 @@ class Router(Protocol):
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
         """Return the nodes that may receive the call. The result can be empty. Do not modify `nodes`."""
+        ...
+
+
+@runtime_checkable
+class GroupingRouter(Protocol):
+    """The optional method of a router that selects by label or version. A client's subset has nodes of each group."""
+
+    def group_of(self, labels: Mapping[str, str], version: str) -> Hashable:
+        """Return a value that is equal for the servers that this router treats alike."""
         ...

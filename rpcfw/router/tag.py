@@ -47,6 +47,10 @@ class ByTag:
         tagged = by_tag.get(tag, ())
         return tagged if tagged or not self._fallback else by_tag.get("", ())
 
+    def group_of(self, labels: Mapping[str, str], version: str) -> str:
+        """Return a server's tag, so that a client's subset has nodes with each tag."""
+        return labels.get(self._label, "")
+
     def _group(self, nodes: Sequence[Node]) -> Mapping[str, Sequence[Node]]:
         groups: dict[str, list[Node]] = {}
         for node in weighted(nodes):

@@ -58,6 +58,10 @@ class ByVersion:
             wanted = (asked if isinstance(asked, str) else asked.decode("utf-8", "replace")) or wanted
         return self._by_version.of(nodes).get(wanted, ()) if wanted else nodes
 
+    def group_of(self, labels: Mapping[str, str], version: str) -> str:
+        """Return a server's version, so that a client's subset has nodes of each version."""
+        return version
+
 
 class Canary:
     """A router that sends a fraction of calls to new versions of a service.
@@ -120,6 +124,10 @@ class Canary:
         if call.route is not None and None not in by_version:
             _note(call.route, "all nodes run a canary version, so the call may go to any node")
         return by_version.get(None, nodes)
+
+    def group_of(self, labels: Mapping[str, str], version: str) -> str | None:
+        """Return a canary's version, or `None` for another server, so that a client's subset has nodes of each."""
+        return version if version in self._shares else None
 
     def _group(self, nodes: Sequence[Node]) -> Mapping[str | None, Sequence[Node]]:
         """Group the nodes by version. Versions that are not in `shares` are grouped under `None`."""

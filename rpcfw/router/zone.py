@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_number, check_text
@@ -55,6 +55,10 @@ class PreferZone:
         if why_not and call.route is not None:
             call.route.note(asyncio.get_running_loop().time(), "router", why_not)
         return near
+
+    def group_of(self, labels: Mapping[str, str], version: str) -> bool:
+        """Return whether a server is in the client's zone, so that its subset has nodes inside and outside."""
+        return labels.get(self._label) == self._zone
 
     def _choose(self, nodes: Sequence[Node]) -> tuple[Sequence[Node], str]:
         """Return a tuple of the eligible nodes and a diagnostic message.

@@ -34,9 +34,10 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent
 from rpcfw._protocols.native.client.connector import ClientResources
 from rpcfw._protocols.native.datagram import has_transport
-from rpcfw.balancer import Balancer
+from rpcfw.balancer import Balancer, ConsistentHash, IpHash
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry
+from rpcfw.router import Subset
 from rpcfw.transport import Transport
 
 logger = get_logger("rpcfw.cluster")
@@ -72,6 +73,7 @@ class Cluster(RetryableHandler):
         *,
         wait_for_ready: bool = False,
     ) -> None:
+        _warn_about_hashing_in_a_subset(balancer, options)
         # The grace period protects against expired leases. An authoritative registry, such as Kubernetes, only removes
         # servers deliberately.
         if getattr(source, "authoritative", False):
@@ -349,6 +351,16 @@ class Cluster(RetryableHandler):
             pool.changed(peer)
             if pool.is_unavailable(peer):
                 self._resolve_now(pool.service)
+
+
+def _warn_about_hashing_in_a_subset(balancer: Balancer, options: ClusterOptions) -> None:
+    has_subset = options.subset is not None or any(isinstance(router, Subset) for router in options.routers)
+    if has_subset and isinstance(balancer, ConsistentHash | IpHash):
+        logger.warning(
+            "%s only hashes within this client's subset, so other clients send the same key to other nodes; remove "
+            "the subset, or use the Sticky router if each client may have its own node for a key",
+            type(balancer).__name__,
+        )
 
 
 class NodeHook(RetryableHandler):

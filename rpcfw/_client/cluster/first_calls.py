@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextvars
 from collections.abc import Callable, Sequence
 
 from rpcfw._client.cluster.node import Node
@@ -31,7 +30,7 @@ class FirstCallWait:
         if all(node.registration.priority > priority for node in connecting):
             self.end()
         elif self._timer is None:
-            self._timer = PeerTimer(self._limit_s, self._reach_limit, contextvars.Context())
+            self._timer = PeerTimer(self._limit_s, self._reach_limit, ready[0].peer.context)
 
     def end(self) -> None:
         """Let calls proceed from now on."""

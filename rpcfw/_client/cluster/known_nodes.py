@@ -88,7 +88,7 @@ class KnownNodes:
         """Initialize an empty set of nodes."""
         self.service = service
         self.nodes: dict[str, Node] = {}
-        self._membership = Membership(owner.client_id, owner.options.subset)
+        self._membership = Membership(owner.client_id, owner.options.subset, owner.options.routers)
         self.listed = self._membership.listed
         self._index = NodeIndex()
         self._changed_nodes: NodeSet = {}  # their entries in the index are out of date
@@ -139,9 +139,8 @@ class KnownNodes:
     def update(self, registrations: Iterable[Registration]) -> None:
         """Update the service's nodes to match the entries that the service registry currently lists."""
         self._has_listing = True
-        was_lost = self._is_listing_lost()
         changes = self._membership.update(registrations)
-        if was_lost and self.listed:
+        if self._has_outlasted_grace and self.listed:
             # One server has registered again. The others need a full grace period to follow.
             self._has_outlasted_grace = False
             for node in self._index.unlisted:
@@ -152,6 +151,10 @@ class KnownNodes:
         return not self.listed and self._owner.distrusts_empty_list
 
     def _change_nodes(self, changes: Changes) -> None:
+        self._apply_changes(changes)
+        self._refresh()
+
+    def _apply_changes(self, changes: Changes) -> None:
         new = []
         for address, registration in changes.items():
             if (node := self.nodes.get(address)) is not None:
@@ -166,7 +169,17 @@ class KnownNodes:
                 self._first_call_wait.end()
         for registration in new:
             self._add(registration, is_paced=is_paced)
-        self._refresh()
+
+    def _replace_failed_nodes(self) -> None:
+        """Add a node to the subset for each one that is down or unhealthy, and drop it when that one recovers."""
+        # A replacement may be known to have failed too, if another service shares its connection.
+        while changes := self._membership.replace(self._failed_addresses()):
+            self._apply_changes(changes)
+
+    def _failed_addresses(self) -> set[str]:
+        return {
+            node.address for node in self.nodes.values() if not node.available and not node.peer.is_connecting
+        }
 
     def _relist(self, node: Node, registration: Registration | None) -> None:
         """Apply a node's new registry entry. None means that the registry no longer lists it."""
@@ -270,6 +283,8 @@ class KnownNodes:
         now = max(self._loop.time(), at)
         self._stale = False
         self._refreshes += 1
+        if self._options.subset is not None and not self._closed:
+            self._replace_failed_nodes()
         self._update_index()
         self._remove_unlisted(now)
         self._sweep_outliers(now)
@@ -300,7 +315,8 @@ class KnownNodes:
                         EventKind.REGISTRY, "", "lists no servers; keeping those that still answer"
                     )
             elif is_overdue or not node.peer.up:
-                self._remove(node, "no longer listed in the registry")
+                where = "in the subset" if node.address in self.listed else "listed in the registry"
+                self._remove(node, f"no longer {where}")
 
     def _end_of_grace(self, node: Node) -> float:
         assert node.unlisted_at is not None

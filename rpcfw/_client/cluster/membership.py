@@ -8,34 +8,65 @@ from __future__ import annotations
 
 import bisect
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
 
 from rpcfw.registry import Registration
+from rpcfw.router.policy import GroupingRouter, Router
 from rpcfw.router.subset import ranking
 
 Changes = Mapping[str, Registration | None]
 """The new registration at each changed address, or None if the client should stop using the address."""
+Grouping = Callable[[Registration], Hashable]
+MAX_REPLACED = 50
+"""The most nodes that are replaced in one group. Without a limit, an outage would connect a client to every server."""
+
+
+def grouping(routers: Sequence[Router]) -> Grouping:
+    """Return a function whose result is equal for entries of one priority that the routers treat alike."""
+    functions = [router.group_of for router in routers if isinstance(router, GroupingRouter)]
+
+    def group_of(entry: Registration) -> Hashable:
+        return entry.priority, *[function(entry.endpoint.labels, entry.version) for function in functions]
+
+    return group_of
 
 
 class RankedAddresses:
-    """Addresses in the order in which one client prefers them for its subset."""
+    """The addresses of each group, in the order in which one client prefers them for its subset."""
 
-    def __init__(self, client_id: str) -> None:
+    def __init__(self, client_id: str, group_of: Grouping) -> None:
         self._rank = ranking(client_id)
-        self._by_priority = defaultdict[int, list[tuple[bytes, str]]](list)
+        self._group_of = group_of
+        self._groups = defaultdict[Hashable, list[tuple[bool, bytes, str]]](list)
 
-    def add(self, address: str, priority: int) -> None:
-        """Insert an address."""
-        bisect.insort(self._by_priority[priority], (self._rank(address), address))
+    def add(self, entry: Registration) -> None:
+        """Insert an entry's address."""
+        bisect.insort(self._groups[self._group_of(entry)], self._sort_key(entry))
 
-    def remove(self, address: str, priority: int) -> None:
-        """Remove an address that was added with this priority."""
-        group = self._by_priority[priority]
-        del group[bisect.bisect_left(group, (self._rank(address), address))]
+    def remove(self, entry: Registration) -> None:
+        """Remove an entry that was added."""
+        name = self._group_of(entry)
+        group = self._groups[name]
+        del group[bisect.bisect_left(group, self._sort_key(entry))]
+        if not group:
+            del self._groups[name]
 
-    def first(self, size: int) -> set[str]:
-        """Return up to `size` addresses of each priority, so that a client can fail over to the next priority."""
-        return {address for group in self._by_priority.values() for _, address in group[:size]}
+    def first(self, size: int, failed: Set[str] = frozenset()) -> set[str]:
+        """Return the first `size` addresses of each group, and one more for each of them that has failed."""
+        chosen = set()
+        for group in self._groups.values():
+            missing = size
+            for _, _, address in group[: size + MAX_REPLACED]:
+                chosen.add(address)
+                if address not in failed:
+                    missing -= 1
+                if not missing:
+                    break
+        return chosen
+
+    def _sort_key(self, entry: Registration) -> tuple[bool, bytes, str]:
+        address = entry.endpoint.address
+        return entry.endpoint.weight == 0, self._rank(address), address
 
 
 class Membership:
@@ -46,13 +77,15 @@ class Membership:
         extra: the addresses that traffic rules need beyond the subset.
     """
 
-    def __init__(self, client_id: str, subset_size: int | None) -> None:
+    def __init__(self, client_id: str, subset_size: int | None, routers: Sequence[Router] = ()) -> None:
         self.listed: dict[str, Registration] = {}
         self.extra: set[str] = set()
         self._client_id = client_id
         self._subset_size = subset_size
         self._subset: set[str] = set()
-        self._ranked = RankedAddresses(client_id)
+        self._failed: Set[str] = frozenset()
+        self._group_of = grouping(routers)
+        self._ranked = RankedAddresses(client_id, self._group_of)
         self._snapshot: frozenset[Registration] = frozenset()
         self._entries_at = defaultdict[str, list[Registration]](list)  # a registry may list an address twice
 
@@ -84,23 +117,30 @@ class Membership:
         return changes if self._subset_size is None else self._within_subset(changes, self._subset_size)
 
     def extend(self, candidates: Iterable[Registration]) -> Changes:
-        """Add servers that a traffic rule needs to `extra`: up to `subset_size` candidates of each priority."""
+        """Add servers that a traffic rule needs to `extra`: up to `subset_size` candidates of each group."""
         size = self._subset_size
         if size is None:
             return {}
-        ranked = RankedAddresses(self._client_id)
+        ranked = RankedAddresses(self._client_id, self._group_of)
         for registration in candidates:
-            ranked.add(registration.endpoint.address, registration.priority)
+            ranked.add(registration)
         self.extra |= ranked.first(size)
         return self._within_subset({}, size)
+
+    def replace(self, failed: Set[str]) -> Changes:
+        """Set the addresses that need a replacement. They stay in the subset, so that their recovery is noticed."""
+        if self._subset_size is None or failed == self._failed:
+            return {}
+        self._failed = failed
+        return self._within_subset({}, self._subset_size)
 
     def _set_entry(self, address: str, entry: Registration | None) -> None:
         previous = self.listed.get(address)
         if self._subset_size is not None:
             if previous is not None:
-                self._ranked.remove(address, previous.priority)
+                self._ranked.remove(previous)
             if entry is not None:
-                self._ranked.add(address, entry.priority)
+                self._ranked.add(entry)
         if entry is None:
             del self.listed[address]
             del self._entries_at[address]
@@ -111,7 +151,7 @@ class Membership:
     def _within_subset(self, changes: Changes, size: int) -> Changes:
         """Select the subset again, and return the changes to it and to its entries."""
         before = self._subset
-        after = self._subset = self._ranked.first(size) | self.extra
+        after = self._subset = self._ranked.first(size, self._failed) | self.extra
         result = {address: entry for address, entry in changes.items() if address in after}
         for address in sorted(before ^ after):
             result[address] = self.listed[address] if address in after else None

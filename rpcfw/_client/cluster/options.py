@@ -61,7 +61,8 @@ class ClusterOptions:
         is_failure: classifies a call's error. It returns True for a node failure, False for a success, or None to
             ignore the error.
         outlier: the settings for temporarily ejecting failing or slow nodes. None disables ejection.
-        subset: the number of nodes per service to connect to, or None for all. The selection is stable.
+        subset: the number of nodes per service to connect to, or None for all. It applies to each group of nodes
+            that the routers distinguish. Nodes that are down are replaced until they recover.
         warm_up_s: the period over which a newly started server ramps up to its full weight. 0 disables warm-up.
         on_event: called with each `ClusterEvent`. By default, events are logged.
         redirect_to: returns whether to follow a `Redirect` to an endpoint that is not one of the client's nodes. With

@@ -15,8 +15,9 @@ import math
 import random
 from collections.abc import Callable, Sequence
 
+from rpcfw._client.cluster.membership import grouping
 from rpcfw.registry import Registration
-from rpcfw.router import ByTag, PreferZone, Router
+from rpcfw.router import Router
 
 MAX_UNPACED = 500
 """A service with up to this many nodes connects to all of them at once, so that routing is exact from the start."""
@@ -123,17 +124,19 @@ def in_connection_order(
     """Return new registrations in the order in which a client connects to them.
 
     Each client has its own order, so that clients that start together do not all load the same nodes. One node of each
-    priority, version, zone and tag comes first, so that routers have a choice from the start.
+    priority, version, zone and tag comes first, so that routers and traffic rules have a choice from the start.
     """
-    # These routers can be configured to read another label than "zone" or "tag".
-    names = ["zone", "tag", *(each._label for each in routers if isinstance(each, ByTag | PreferZone))]
+    group_of = grouping(routers)
     first_of_kind: dict[tuple[object, ...], Registration] = {}
     others = []
     for registration in random.Random(client_id).sample(registrations, len(registrations)):
         labels = registration.endpoint.labels
-        kind = registration.priority, registration.version, *map(labels.get, names)
-        if kind in first_of_kind:
+        kind = group_of(registration), registration.version, labels.get("zone"), labels.get("tag")
+        if kind in first_of_kind or not registration.endpoint.weight:
             others.append(registration)
         else:
             first_of_kind[kind] = registration
-    return [*first_of_kind.values(), *sorted(others, key=lambda each: each.priority)]
+    return [
+        *first_of_kind.values(),
+        *sorted(others, key=lambda each: (each.priority, not each.endpoint.weight)),
+    ]

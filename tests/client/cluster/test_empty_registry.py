@@ -39,7 +39,7 @@ async def test_servers_are_kept_for_as_long_as_they_answer():
         assert {node.address for node in client.nodes} == {"mem://b", "mem://c"}
 
 
-@pytest.mark.parametrize("outage_s", [6, 100])
+@pytest.mark.parametrize("outage_s", [7.5, 100])
 @virtual_time
 async def test_all_servers_get_time_to_register_again(outage_s):
     async with emptied() as (fleet, client):

@@ -87,9 +87,11 @@ async def test_a_broadcast_goes_to_the_servers_that_take_calls() -> None:
 
 
 async def test_a_subset_holds_servers_of_each_priority() -> None:
-    async with rpcfw.serve(Desk("first")) as first:
-        away = [(Endpoint("tcp", "127.0.0.1", port), 2) for port in range(1, 30)]
-        registry = Ranked(*away, (first.endpoint, 1))
+    async with (
+        rpcfw.serve(Desk("first")) as first,
+        rpcfw.serve(Desk("spare"), listen=["tcp://127.0.0.1:0"] * 29) as spare,
+    ):
+        registry = Ranked(*((endpoint, 2) for endpoint in spare.endpoints), (first.endpoint, 1))
         async with rpcfw.connect(registry, cluster=ClusterOptions(subset=1)) as client:
             assert await client.stub(Desk).who() == "first"
             assert len(client.nodes) == 2

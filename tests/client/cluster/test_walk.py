@@ -79,7 +79,7 @@ class FakeFleet:
     """The parts of a client that a pool uses."""
 
     client_id = "walk"
-    wait_for_ready = False
+    wait_for_ready = distrusts_empty_list = False
     pool: Pool
 
     def __init__(self, rng: random.Random) -> None:

@@ -1,0 +1,111 @@
+"""A client with a subset still finds the nodes that its routers need, and replaces those that are down."""
+
+import asyncio
+
+import pytest
+
+import rpcfw
+from rpcfw._client.cluster.membership import MAX_REPLACED
+from rpcfw.balancer import ConsistentHash, IpHash, RoundRobin, by_metadata
+from rpcfw.health import Status
+from rpcfw.router import ByTag, ByVersion, Canary, PreferZone, Subset
+from tests.client.cluster.fleet import Desk, Fleet, shares
+from tests.support.virtual_time import virtual_time
+
+NAMES = [f"n{number}" for number in range(12)]
+
+
+class OnlyGpu:
+    def route(self, nodes, call):
+        return [node for node in nodes if "gpu" in node.labels]
+
+    def group_of(self, labels, version):
+        return "gpu" in labels
+
+
+@pytest.mark.parametrize(
+    ("router", "labels"),
+    [
+        (ByTag(label="lane"), {"lane": "beta"}),
+        (PreferZone("eu", min_share=0), {"zone": "eu"}),
+        (ByVersion("2"), {"version": "2.1"}),
+        (ByVersion(metadata="version"), {"version": "2.1"}),
+        (Canary({"2.1": 1}), {"version": "2.1"}),
+        (OnlyGpu(), {"gpu": "yes"}),
+    ],
+)
+@virtual_time
+async def test_a_router_finds_its_only_node(router, labels):
+    async with Fleet() as fleet:
+        await fleet.open(*NAMES)
+        await fleet.start("special")
+        await fleet.enlist("special", **labels)
+        for _ in range(5):
+            client = fleet.connect(cluster={"subset": 2, "routers": [router]})
+            stub = rpcfw.with_options(client.stub(Desk), metadata={"tag": "beta", "version": "2"})
+            assert await stub.who() == "special"
+            assert len(client.nodes) == 3
+
+
+@pytest.mark.parametrize("others", ["weight 0", "down"])
+@virtual_time
+async def test_a_first_call_finds_the_only_usable_node(others):
+    async with Fleet() as fleet:
+        if others == "weight 0":
+            await fleet.start(*NAMES)
+        await fleet.enlist(*NAMES, weight="0" if others == "weight 0" else "100")
+        await fleet.open("usable")
+        for _ in range(5):
+            assert await fleet.connect(cluster={"subset": 2}).stub(Desk).who() == "usable"
+
+
+@pytest.mark.parametrize("fault", ["crash", "unhealthy"])
+@virtual_time
+async def test_nodes_are_replaced_until_they_recover(fault):
+    async with Fleet() as fleet:
+        await fleet.open(*NAMES)
+        client = fleet.connect(cluster={"subset": 3})
+        original = set(await shares(client.stub(Desk), 30))
+        for name in original:
+            if fault == "crash":
+                await fleet.crash(name)
+            else:
+                fleet.servers[name].health.set("tests.Desk", Status.NOT_SERVING)
+        await asyncio.sleep(5)
+        assert len(set(await shares(client.stub(Desk), 30)) - original) == 3
+
+        for name in original:
+            if fault == "crash":
+                await fleet.start(name)
+            fleet.servers[name].health.set("tests.Desk", Status.SERVING)
+        await asyncio.sleep(20)
+        assert set(await shares(client.stub(Desk), 30)) == original
+        assert len(client.nodes) == 3
+
+
+@virtual_time
+async def test_an_outage_does_not_make_a_client_connect_to_the_whole_fleet():
+    async with Fleet() as fleet:
+        await fleet.enlist(*(f"dead{number}" for number in range(3 * MAX_REPLACED)))
+        client = fleet.connect(cluster={"subset": 3})
+        client.watch(Desk)
+        await asyncio.sleep(2)
+        assert len(client.nodes) == 3 + MAX_REPLACED
+
+
+@pytest.mark.parametrize(
+    ("balancer", "cluster", "warnings"),
+    [
+        (ConsistentHash(by_metadata("user")), {"subset": 2}, 1),
+        (IpHash(), {"subset": 2}, 1),
+        (IpHash(), {"routers": [Subset("client-7", 2)]}, 1),
+        (IpHash(), {}, 0),
+        (RoundRobin(), {"subset": 2}, 0),
+    ],
+)
+@virtual_time
+async def test_hashing_within_a_subset_gets_one_warning(balancer, cluster, warnings, caplog):
+    async with Fleet() as fleet:
+        await fleet.open("a", "b", "c")
+        await shares(fleet.connect(balancer=balancer, cluster=cluster).stub(Desk), 5)
+    assert len([message for message in caplog.messages if "subset" in message]) == warnings
