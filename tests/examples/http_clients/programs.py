@@ -23,6 +23,7 @@ http {{
     gzip on;  # with compression, nginx holds back small items unless the response disables buffering
     gzip_types *;
     {temporary_paths}
+    {http_block}
     server {{
         listen {listen};
         {location}
@@ -58,11 +59,12 @@ def wait_until(condition):
 
 
 @contextlib.contextmanager
-def nginx(folder, listen, upstream, location=GUIDE_LOCATION):
+def nginx(folder, listen, upstream, location=GUIDE_LOCATION, http_block=""):
     """Run nginx in a folder, as a proxy from the address `listen` to the URL `upstream`."""
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     config = NGINX_CONFIG.format(
         temporary_paths="".join(f"{kind}_temp_path {kind};" for kind in kinds),
+        http_block=http_block,
         listen=listen,
         location=location.replace("http://127.0.0.1:7000", upstream),
     )
