@@ -1,6 +1,6 @@
 """Measure a client of a service with thousands of instances. Requires Linux and 15,000 file descriptors.
 
-    python -m benchmarks.fleet [--only changes first-call dead replacement] [--registry URL]
+    python -m benchmarks.fleet [--only changes new-client first-call dead replacement] [--registry URL]
 
 Each instance is a real listener on a loopback address, in another process.
 """
@@ -27,7 +27,8 @@ from rpcfw.registry import open_registry
 
 SIZES = (100, 1_000, 10_000)
 _CHANGES = 11
-_PARTS = ("changes", "first-call", "dead", "replacement")
+_NEW_CLIENTS = 201
+_PARTS = ("changes", "new-client", "first-call", "dead", "replacement")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -104,6 +105,22 @@ async def first_call_s(count: int, registry_url: str = "") -> tuple[float, float
             return first_s, time.monotonic() - began
 
 
+async def new_client_ms(count: int) -> float:
+    """Return the median time from creating a client with a list of addresses until its first reply."""
+    times_s = []
+    async with fleet_of(SIZES[0], "") as fleet:
+        async with rpcfw.connect(fleet.url) as client:
+            await client.ready(Stock)
+            endpoints = [node.endpoint for node in client.nodes[:count]]
+        for _ in range(_NEW_CLIENTS):
+            began = time.perf_counter()
+            async with rpcfw.connect(*endpoints) as client:
+                await client.stub(Stock).generation()
+                times_s.append(time.perf_counter() - began)
+            await asyncio.sleep(0.005)  # lets the servers close their connections
+    return statistics.median(times_s) * 1000
+
+
 async def cores_for_dead_instances(count: int) -> float:
     """Return the share of a core that a client uses to reconnect to instances that refuse connections."""
     urls = [f"tcp://127.2.{number // 250}.{number % 250 + 1}:1" for number in range(count)]
@@ -151,6 +168,9 @@ async def main() -> None:
         print((await changes(options.registry)).text())
     if "dead" in options.only:
         print(f"1,000 dead instances: {await cores_for_dead_instances(1_000):.0%} of a core")
+    if "new-client" in options.only:
+        for count in (3, 20):
+            print(f"A new client of {count} addresses: first reply after {await new_client_ms(count):.2f} ms")
     if "first-call" in options.only:
         first_s, all_s = await first_call_s(4_000, options.registry)
         print(f"4,000 instances: first call after {first_s:.2f} s, all connected after {all_s:.1f} s")
