@@ -113,7 +113,7 @@ class RandomStart:
     _starts_at_random = False
 
     def start_at_random(self) -> None:
-        """Randomize the first picks, so that many short-lived clients together produce the intended shares.
+        """Randomize picks among new or long unused nodes, so that short-lived clients produce the intended shares.
 
         A client calls this for its balancer. Call it yourself for a balancer that another one delegates to.
         """

@@ -129,13 +129,15 @@ class PowerOfTwo(RandomStart):
         worse_statistics = worse.statistics
         idle_since = max(worse_statistics.picked_at, worse_statistics.seen_at)
         if worse_load != math.inf and idle_since + self._force_s <= now:
-            better, worse = worse, better
-        statistics = better.statistics
+            picked, other = worse, better
+        else:
+            picked, other = better, worse
+        statistics = picked.statistics
         # This repeats a part of `_is_unmeasured`, to save a function call in most picks.
         if (not statistics.peak_s or statistics.seen_at + self._force_s <= now) and self._starts_at_random:
-            better = self._weigh_probe(nodes, better, worse, now)
-        better.statistics.picked_at = now
-        return better
+            picked = self._weigh_probe(nodes, picked, other, now)
+        picked.statistics.picked_at = now
+        return picked
 
     def _weigh_probe(self, nodes: Sequence[Node], probed: Node, other: Node, now: float) -> Node:
         """Apply the weights to a pick whose purpose is to measure a node.

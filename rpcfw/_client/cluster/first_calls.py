@@ -12,7 +12,7 @@ class FirstCallWait:
     """The period from a service's first ready node until the others have connected or failed. It occurs only once.
 
     Args:
-        limit_s: the maximum length of the period.
+        limit_s: the maximum length of the period, counted from the first ready node whose weight is not 0.
         on_limit: called if the period ends because of that limit.
     """
 
@@ -26,10 +26,10 @@ class FirstCallWait:
         """Begin or end the period after the nodes have changed. Standby nodes do not prolong it."""
         if not ready:
             return
-        priority = ready[0].registration.priority
+        priority = ready[0].registration.priority  # the same for all ready nodes
         if all(node.registration.priority > priority for node in connecting):
             self.end()
-        elif self._timer is None:
+        elif self._timer is None and any(node.endpoint.weight for node in ready):
             self._timer = PeerTimer(self._limit_s, self._reach_limit, ready[0].peer.context)
 
     def end(self) -> None:

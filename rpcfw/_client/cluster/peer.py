@@ -34,7 +34,7 @@ logger = get_logger("rpcfw.cluster")
 
 _LOAD_METRICS = ("running", "lag_s", "uptime_s", "ping_s")
 _SHORTEST_WAIT_S = 0.001
-_LAST_CHANCE_S = 0.016
+_LAST_CHANCE_S = 0.006
 """The extra time for an overdue ping. As a `PeerTimer`, it lets a busy event loop send the ping and read the answer."""
 # The same backoff as for failed attempts in `native/client/connector.py`.
 _BACKOFF_FACTOR = 1.6
@@ -93,7 +93,8 @@ class Peer:
         self.was_silent = False
         self.context = contextvars.Context()
         self._silence = Silence()
-        self._is_stalled = False
+        self._reports_health = not endpoint.is_grpc  # if so, the peer is only up after its first heartbeat
+        self._is_stalled = False  # unlike `_silence.stalled`, this includes the last chance
         self._last_chance: PeerTimer | None = None
         self._rng = shared.rng
         self._first_backoff_s = shared.options.first_backoff_s
@@ -150,16 +151,16 @@ class Peer:
         """
         if late_s > CHECK_INTERVAL_S:
             self._resumed_at = now
-        if not self._has_overdue_ping(now, late_s):
+        if not self._probe(now, late_s):
             self._set_stalled(False)
         elif self._is_stalled:
             # Calls that were being sent or were queued may have reached the peer since the last check. Notify the
             # pools again, so that they move these calls to other nodes.
             self._on_change(self, None)
         elif self._last_chance is None:
-            self._last_chance = PeerTimer(_LAST_CHANCE_S, self._end_last_chance)
+            self._last_chance = PeerTimer(_LAST_CHANCE_S, self._end_last_chance, steps=3)
 
-    def _has_overdue_ping(self, now: float, late_s: float) -> bool:
+    def _probe(self, now: float, late_s: float) -> bool:
         """Ping the server if it has gone silent during a call, and return whether a ping has timed out."""
         if not isinstance(self.channel, Channel) or not (connections := self.channel.connections):
             return False
@@ -172,7 +173,7 @@ class Peer:
         return self._silence.stalled
 
     def _end_last_chance(self) -> None:
-        is_stalled = self._has_overdue_ping(asyncio.get_running_loop().time(), 0.0)
+        is_stalled = self._probe(asyncio.get_running_loop().time(), 0.0)
         if is_stalled:
             self._came_up()  # even without a first heartbeat, a blocked server is better than none
         self._set_stalled(is_stalled)
@@ -225,8 +226,8 @@ class Peer:
             try:
                 connection = await self._connect(channel, retries)
                 connected_at = loop.time()
-                if connection.usable:
-                    self._connected()
+                if connection.usable and not self._reports_health:
+                    self._came_up()
                 await self._exchange_heartbeats(channel, connection)
                 if not self.attempted:
                     self._went_down(
@@ -289,12 +290,18 @@ class Peer:
                 self._apply_heartbeat(session.peer_load)
 
         session.on_pong = on_pong
+        # The first ping went with the handshake, and its answer may have arrived already.
+        has_pinged = self._reports_health and not self.up
+        if has_pinged and session.peer_load:
+            on_pong()
         # The fraction of the ping interval to wait. The first wait is random, to spread the peers' heartbeats.
         share = self._rng.uniform(0.5, 1.0)
         try:
             while connection.usable:
                 now = loop.time()
-                self._ping(channel.connections, now)
+                if not has_pinged:
+                    self._ping(channel.connections, now)
+                has_pinged = False
                 every_s = max(self._options.heartbeat_s, self._min_ping_interval_s())
                 # If the server allows pings this rarely, the detector would mark it as down between two of them.
                 if every_s >= max_silence_s and not has_replaced_detector:
@@ -381,8 +388,9 @@ class Peer:
         channel = self.channel
         assert isinstance(channel, Channel)
         if channel.connections:
-            if self._connection_task is not None:  # a peer that was stopped must stay down
-                self._connected()
+            is_stopped = self._connection_task is None
+            if not is_stopped and not self._reports_health:
+                self._came_up()
         elif self.up and channel.is_lost:
             self._went_down(channel.last_end or "the connection was lost")
         elif self.up:
@@ -392,12 +400,6 @@ class Peer:
             self._on_change(self, None)
         else:
             self.draining = False  # the draining server is gone
-
-    def _connected(self) -> None:
-        """Mark the peer as up, unless its first heartbeat must show whether it is ready for calls."""
-        # A gRPC server's heartbeats do not report its health. After a graceful close, the last report still applies.
-        if self.endpoint.is_grpc or self._graceful_close_reason:
-            self._came_up()
 
     def _came_up(self) -> None:
         self.attempted = True

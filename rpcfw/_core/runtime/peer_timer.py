@@ -10,7 +10,7 @@ import contextlib
 import contextvars
 from collections.abc import AsyncIterator, Callable
 
-_STEPS = 16
+_HANDSHAKE_STEPS = 16
 """More than the number of loop iterations that a connection needs for its handshake."""
 
 
@@ -20,19 +20,26 @@ class PeerTimer:
     __slots__ = ("_callback", "_step_s", "_timer")
 
     def __init__(
-        self, delay_s: float, callback: Callable[[], object], context: contextvars.Context | None = None
+        self,
+        delay_s: float,
+        callback: Callable[[], object],
+        context: contextvars.Context | None = None,
+        *,
+        steps: int = _HANDSHAKE_STEPS,
     ) -> None:
         self._callback = callback
-        self._step_s = delay_s / _STEPS
-        self._timer = asyncio.get_running_loop().call_later(self._step_s, self._step, 1, context=context)
+        self._step_s = delay_s / steps
+        self._timer = asyncio.get_running_loop().call_later(
+            self._step_s, self._step, steps - 1, context=context
+        )
 
     def cancel(self) -> None:
         """Stop the timer."""
         self._timer.cancel()
 
-    def _step(self, count: int) -> None:
-        if count < _STEPS:
-            self._timer = asyncio.get_running_loop().call_later(self._step_s, self._step, count + 1)
+    def _step(self, steps_left: int) -> None:
+        if steps_left:
+            self._timer = asyncio.get_running_loop().call_later(self._step_s, self._step, steps_left - 1)
         else:
             self._callback()
 

@@ -76,13 +76,25 @@ def test_a_call_that_the_routers_would_reject_waits_for_the_connecting_nodes():
     assert simulate(scenario, 1) == "far"
 
 
+def test_a_node_with_weight_0_does_not_limit_the_wait_and_health_costs_no_round_trip():
+    async def scenario(simulation):
+        await start(simulation, "near")
+        await start(simulation, "far", 0.1)
+        began_s = simulation.elapsed_s
+        assert await first_call(simulation, url("near", "weight=0"), url("far")) == "far"
+        return round((simulation.elapsed_s - began_s) / 0.2)
+
+    assert simulate(scenario, 1) == 3  # TCP, the handshake and the call
+
+
 def test_a_computation_does_not_use_up_the_wait():
     async def scenario(simulation):
         await start(simulation, "near")
         await start(simulation, "far", 0.01)
 
         async def program():
-            call = asyncio.create_task(one_call(url("near", "weight=0"), url("far")))
+            cluster = rpcfw.ClusterOptions(routers=[PreferZone("eu")])
+            call = asyncio.create_task(one_call(url("near"), url("far", "zone=eu"), cluster=cluster))
             await asyncio.sleep(0.01)
             await compute(simulation, 0.5)
             return await call
@@ -127,7 +139,10 @@ def test_a_server_that_is_not_ready_gets_no_call_when_it_joins(caplog):
 
 
 @pytest.mark.parametrize("fault", ["blocks", "crashes"])
-def test_a_server_can_fail_between_its_handshake_and_its_first_heartbeat(fault):
+def test_a_server_can_fail_between_its_handshake_and_its_first_heartbeat(fault, monkeypatch):
+    # Omitting the ping that accompanies the handshake widens the gap between the two answers.
+    monkeypatch.setattr("rpcfw._protocols.native.client.connection.frame", lambda *_: b"")
+
     async def scenario(simulation):
         await start(simulation, "a", 0.01)
         events = []

@@ -15,12 +15,16 @@ from rpcfw._protocols.native.client.requests import ClientRequests
 from rpcfw._protocols.native.frame_writer import COPIED_BYTES
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.session import Session
+from rpcfw._protocols.native.wire.frames import PING, frame
 from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.errors import ProtocolError
 
 
 class ClientConnection(ClientRequests):
     """A connection to one server. Pass `session` to a transport, then await `opened` before making calls."""
+
+    greets_with_ping = False
+    """Whether a heartbeat follows HELLO at once, so that the server reports its health without another round trip."""
 
     def __init__(
         self,
@@ -81,9 +85,10 @@ class ClientConnection(ClientRequests):
         # `_pending` until its task runs again, so also check the call's future, which is the first item of its entry.
         pending = self._pending
         self.session.writer.is_pending = lambda stream: stream in pending and not pending[stream][0].done()
-        self.session.link.write(
-            Hello(self.session.settings, compression=self.session.allows_compression).pack()
-        )
+        greeting = Hello(self.session.settings, compression=self.session.allows_compression).pack()
+        if self.greets_with_ping:
+            greeting += frame(PING, 0, 0, 0, 0)
+        self.session.link.write(greeting)
 
     def _lost(self, reason: str, error: BaseException | None) -> None:
         self.draining = True

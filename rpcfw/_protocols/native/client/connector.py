@@ -35,6 +35,7 @@ class ClientResources:
         self.options = options
         self.rng = rng
         self.keepalive: Mapping[str, str] = {}  # the gRPC keepalive options in a registry's URL
+        self.greets_with_ping = False  # see `ClientConnection`
         self.resources = Resources(
             Budget(options.max_memory_bytes), BusyPoller(options.busy_poll_turns), WritePacer()
         )
@@ -149,6 +150,7 @@ class Connector:
             self._endpoint.address, resources, options.settings, on_closed, options.max_waiting
         )
         connection.session.allows_compression = options.compression
+        connection.greets_with_ping = self._shared.greets_with_ping
         return connection
 
     async def stop(self) -> None:
