@@ -68,10 +68,18 @@ class PreferZone:
         serving = weighted(nodes)
         zones = {zone for node in serving if (zone := node.labels.get(self._label))}
         near = [node for node in serving if node.labels.get(self._label) == self._zone]
-        average_size = len(serving) / max(1, len(zones))  # `zones` is empty if no node has the label
-        enough = len(near) >= self._min_nodes and len(near) >= self._min_share * average_size
+        near_count = _server_count(near)
+        total_count = _server_count(serving)
+        average_size = total_count / max(1, len(zones))  # `zones` is empty if no node has the label
+        enough = near_count >= self._min_nodes and near_count >= self._min_share * average_size
         if not enough:
-            few = f"only {len(near)} of {len(serving)} nodes are in zone {self._zone!r}"
+            few = f"only {near_count} of {total_count} nodes are in zone {self._zone!r}"
             return nodes, f"PreferZone: {few}, so the call may go to any zone"
         # If all nodes are in the zone, return the original list, because balancers cache their state by list identity.
         return (near if len(near) < len(nodes) else nodes), ""
+
+
+def _server_count(nodes: Sequence[Node]) -> int:
+    """Count the servers behind some nodes. In a client's subset, a node also represents servers that were left out."""
+    # The attribute is optional, because programs can pass their own objects that implement `Node`.
+    return round(sum(getattr(node, "represents", 1.0) for node in nodes))

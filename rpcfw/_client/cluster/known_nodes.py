@@ -112,7 +112,7 @@ class KnownNodes:
         self._context: contextvars.Context | None = None
         self._panicking = False  # whether so many nodes are ejected that ejections are ignored
         self._has_listing = False  # whether the registry has answered at least once
-        self._has_outlasted_grace = False  # whether nodes are only kept because the registry lists none
+        self._is_frozen = False  # whether nodes are only kept because the registry lists none
         self._registrations_changed = False
         self._closed = False
         self._node_changes = Notifier()  # truthy while a call is waiting for a node
@@ -140,21 +140,18 @@ class KnownNodes:
         """Update the service's nodes to match the entries that the service registry currently lists."""
         self._has_listing = True
         changes = self._membership.update(registrations)
-        if self._has_outlasted_grace and self.listed:
+        if self._is_frozen and self.listed:
             # One server has registered again. The others need a full grace period to follow.
-            self._has_outlasted_grace = False
+            self._is_frozen = False
             for node in self._index.unlisted:
                 node.unlisted_at = self._loop.time()
         self._change_nodes(changes)
 
-    def _is_listing_lost(self) -> bool:
-        return not self.listed and self._owner.distrusts_empty_list
-
     def _change_nodes(self, changes: Changes) -> None:
-        self._apply_changes(changes)
+        self._add_and_relist(changes)
         self._refresh()
 
-    def _apply_changes(self, changes: Changes) -> None:
+    def _add_and_relist(self, changes: Changes) -> None:
         new = []
         for address, registration in changes.items():
             if (node := self.nodes.get(address)) is not None:
@@ -174,7 +171,14 @@ class KnownNodes:
         """Add a node to the subset for each one that is down or unhealthy, and drop it when that one recovers."""
         # A replacement may be known to have failed too, if another service shares its connection.
         while changes := self._membership.replace(self._failed_addresses()):
-            self._apply_changes(changes)
+            self._add_and_relist(changes)
+
+    def _count_represented_servers(self) -> None:
+        counts = self._membership.represented()
+        for node in self.nodes.values():
+            count = counts.get(node.address, 1.0)
+            self._registrations_changed |= count != node.represents  # routers must not use cached results
+            node.represents = count
 
     def _failed_addresses(self) -> set[str]:
         return {
@@ -285,6 +289,8 @@ class KnownNodes:
         self._refreshes += 1
         if self._options.subset is not None and not self._closed:
             self._replace_failed_nodes()
+            if self._options.routers:
+                self._count_represented_servers()
         self._update_index()
         self._remove_unlisted(now)
         self._sweep_outliers(now)
@@ -306,22 +312,26 @@ class KnownNodes:
                 self._index.update(node)
 
     def _remove_unlisted(self, now: float) -> None:
+        """Remove the unlisted nodes that are down or have used up their grace period.
+
+        If a server outlives that period while the registry lists none, the registry is at fault. The nodes are then
+        frozen like a fixed list, and reconnect if necessary, until the registry lists a server again.
+        """
+        if self._is_frozen:
+            return
+        is_suspicious = not self.listed and self._owner.distrusts_empty_list
         for node in [*self._index.unlisted]:
             is_overdue = now >= self._end_of_grace(node)
-            if self._is_listing_lost() and (node.peer.up or node.peer.is_connecting):
-                if is_overdue:
-                    self._has_outlasted_grace = True
-                    self._emit_event(
-                        EventKind.REGISTRY, "", "lists no servers; keeping those that still answer"
-                    )
+            if is_suspicious and (node.peer.up or node.peer.is_connecting):
+                self._is_frozen |= is_overdue
             elif is_overdue or not node.peer.up:
                 where = "in the subset" if node.address in self.listed else "listed in the registry"
                 self._remove(node, f"no longer {where}")
+        if self._is_frozen:
+            self._emit_event(EventKind.REGISTRY, "", "lists no servers; keeping those that still answer")
 
     def _end_of_grace(self, node: Node) -> float:
         assert node.unlisted_at is not None
-        if self._has_outlasted_grace:
-            return math.inf
         return node.unlisted_at + self._options.stale_node_grace_s
 
     def _sweep_outliers(self, now: float) -> None:
@@ -377,7 +387,7 @@ class KnownNodes:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        due_times = [self._end_of_grace(node) for node in self._index.unlisted]
+        due_times = [] if self._is_frozen else [self._end_of_grace(node) for node in self._index.unlisted]
         if self._outlier is not None and self.nodes:
             due_times.append(self._outlier.next_look())
         at = min(due_times, default=math.inf)

@@ -7,7 +7,7 @@ changed, so that a rolling deploy of thousands of instances does not take quadra
 from __future__ import annotations
 
 import bisect
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
 
 from rpcfw.registry import Registration
@@ -63,6 +63,10 @@ class RankedAddresses:
                 if not missing:
                     break
         return chosen
+
+    def size_of(self, group: Hashable) -> int:
+        """Return the number of addresses in a group whose weight is not 0."""
+        return bisect.bisect_left(self._groups[group], (True, b"", ""))
 
     def _sort_key(self, entry: Registration) -> tuple[bool, bytes, str]:
         address = entry.endpoint.address
@@ -133,6 +137,13 @@ class Membership:
             return {}
         self._failed = failed
         return self._within_subset({}, self._subset_size)
+
+    def represented(self) -> dict[str, float]:
+        """Return how many listed servers each address of the subset represents. Those with weight 0 do not count."""
+        entries = [self.listed[address] for address in self._subset]
+        groups = {_address(entry): self._group_of(entry) for entry in entries if entry.endpoint.weight}
+        chosen = Counter(groups.values())
+        return {address: self._ranked.size_of(group) / chosen[group] for address, group in groups.items()}
 
     def _set_entry(self, address: str, entry: Registration | None) -> None:
         previous = self.listed.get(address)

@@ -62,6 +62,7 @@ class Node:
         is_untimed: whether latency measurements are currently unreliable, as on the first call.
         now: returns the event loop's time.
         weight: the registered weight.
+        represents: the number of listed servers per node in this node's group. It exceeds 1 only with a subset.
         ejected: whether outlier detection has temporarily ejected the node. See `set_ejected`.
         unlisted_at: when the registry stopped listing the node, or None while it is listed.
     """
@@ -72,7 +73,7 @@ class Node:
     __slots__ = ("_has_method_breakers", "_last_counted_loss", "_on_breaker", "_on_failure", "_options",
                  "_outlier", "_reported_s", "_reported_successes", "_timed_from", "address", "breaker",
                  "channel", "circuit", "ejected", "is_untimed", "method_breakers", "now", "peer",
-                 "registration", "statistics", "unlisted_at", "weight")  # fmt: skip
+                 "registration", "represents", "statistics", "unlisted_at", "weight")  # fmt: skip
 
     weight: float
 
@@ -89,6 +90,7 @@ class Node:
         self.address = peer.address
         self.describe(registration)
         self.statistics = Statistics()
+        self.represents = 1.0
         self.ejected = False
         self.unlisted_at: float | None = None
         self._options = options

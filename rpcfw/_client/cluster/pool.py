@@ -389,6 +389,8 @@ class Pool(KnownNodes):
             f"{node.address}: {_state(node)}" for node in list(self.nodes.values())[:_MAX_LISTED_NODES]
         ]
         more = len(self.nodes) - len(reasons)
+        if not self.listed:
+            reasons.insert(0, f"the registry lists no servers for {self.service}")
         return "; ".join(reasons) + (f"; and {more} more" if more > 0 else "")
 
     def _no_node_error(self, call: Call) -> RpcError:

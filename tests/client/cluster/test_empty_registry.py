@@ -29,12 +29,21 @@ async def emptied(**cluster):
 
 
 @virtual_time
-async def test_servers_are_kept_for_as_long_as_they_answer():
+async def test_servers_that_answer_are_kept_and_reconnected():
     async with emptied() as (fleet, client):
         await asyncio.sleep(100)
         assert set(await shares(client.stub(Desk), 30)) == set("abc")
         assert fleet.kinds().count(EventKind.REGISTRY) == 1
         await fleet.crash("a")
+        fleet.break_link("b")
+        await asyncio.sleep(1)
+        assert set(await shares(client.stub(Desk), 30)) == set("bc")
+
+
+@virtual_time
+async def test_a_server_that_stops_after_leaving_the_registry_is_dropped():
+    async with emptied() as (fleet, client):
+        await fleet.servers["a"].close()
         await asyncio.sleep(1)
         assert {node.address for node in client.nodes} == {"mem://b", "mem://c"}
 

@@ -47,6 +47,19 @@ async def test_a_router_finds_its_only_node(router, labels):
             assert len(client.nodes) == 3
 
 
+@pytest.mark.parametrize(
+    ("local", "min_nodes", "stays"), [(2, 1, False), (6, 1, True), (6, 5, True), (6, 7, False)]
+)
+@virtual_time
+async def test_zones_are_compared_by_their_real_sizes(local, min_nodes, stays):
+    async with Fleet() as fleet:
+        await fleet.start(*NAMES)
+        await fleet.enlist(*NAMES[:local], zone="eu")
+        await fleet.enlist(*NAMES[local:], zone="us")
+        client = fleet.connect(cluster={"subset": 2, "routers": [PreferZone("eu", min_nodes=min_nodes)]})
+        assert (set(await shares(client.stub(Desk), 8)) <= set(NAMES[:local])) == stays
+
+
 @pytest.mark.parametrize("others", ["weight 0", "down"])
 @virtual_time
 async def test_a_first_call_finds_the_only_usable_node(others):
