@@ -19,6 +19,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.registry.refusal import RefusedRegistration
+from rpcfw.registry.registration import WILDCARD_LABEL
 from rpcfw.transport.tcp import IPV6_ONLY
 
 logger = get_logger("rpcfw")
@@ -325,7 +326,7 @@ def _is_wildcard(endpoint: Endpoint) -> bool:
 
 def _resolve_wildcard(wildcard: Endpoint, hosts: Sequence[str]) -> list[Endpoint]:
     """Return an endpoint for each of the IP addresses at which a wildcard listener accepts connections."""
-    labels = dict(wildcard.labels)
+    labels = {**wildcard.labels, WILDCARD_LABEL: "1"}
     is_ipv6_only = labels.pop(IPV6_ONLY, "") == "1"
     if wildcard.host != "::":
         hosts = [host for host in hosts if ":" not in host]

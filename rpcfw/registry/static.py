@@ -14,7 +14,7 @@ from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.snapshots import SnapshotHub
 
-_ADDRESS = re.compile(r"\S+:\d+")
+_ADDRESS = re.compile(r"\S+:\d+/?")
 
 
 class StaticRegistry:
@@ -102,7 +102,7 @@ class StaticRegistry:
 
 def _misplaced_address(option: str) -> str:
     """Return the server address in an option such as `zone=eu,10.0.0.2:7000`, or an empty string if there is none."""
-    value, *items = option.partition("=")[2].split(",")
+    value, *items = option.split(",")
     for item in items:
         address, has_options, _ = item.strip().partition("?")
         # A label can itself be a list of addresses, as in `peers=a:1,b:2`.

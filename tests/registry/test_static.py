@@ -133,6 +133,8 @@ def test_a_url_without_addresses_is_rejected() -> None:
     [
         "10.0.0.1:7000?zone=eu,10.0.0.2:7000?zone=us",
         "10.0.0.1:7000?zone=eu,10.0.0.2:7000",
+        "10.0.0.1:7000?zone=eu,10.0.0.2:7000/",
+        "10.0.0.1:7000?canary,10.0.0.2:7000",
         "10.0.0.1:7000?zone=eu, stock.example:7000 ,10.0.0.3:7000",
         "10.0.0.1:7000?zone=eu,[fd00::2]:7000&tag=a",
         "10.0.0.1:7000?zone=eu,tcp://10.0.0.2:7000",
@@ -141,7 +143,7 @@ def test_a_url_without_addresses_is_rejected() -> None:
     ],
 )
 def test_an_address_after_the_options_is_rejected(addresses: str) -> None:
-    with pytest.raises(ValueError, match=r":7000 follows the options.* separate URLs"):
+    with pytest.raises(ValueError, match=r":7000/? follows the options.* separate URLs"):
         open_registry(f"static://{addresses}")
 
 

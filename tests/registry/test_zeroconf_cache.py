@@ -281,3 +281,12 @@ def test_endpoints_that_are_not_interchangeable_are_all_listed(
     urls = ["tcp://10.0.0.1:7000", second]
     announce(cache, urls, source, instance=instance)
     assert listed(cache) == urls
+
+
+@pytest.mark.parametrize(
+    ("query", "source", "is_listed"),
+    [("?wildcard=1", "10.0.0.9", False), ("?wildcard=1", "127.0.0.1", True), ("", "10.0.0.9", True)],
+)
+def test_a_remote_wildcard_listener_is_never_listed_at_a_local_address(cache, query, source, is_listed):
+    announce(cache, [f"tcp://127.0.0.1:7000{query}"], source)
+    assert bool(listed(cache)) == is_listed

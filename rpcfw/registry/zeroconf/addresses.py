@@ -44,6 +44,13 @@ def local_addresses(interface: str) -> tuple[LocalAddress, ...]:
     return tuple(addresses)
 
 
+def is_local(host: str) -> bool:
+    """Return whether an IP address is known to belong to this host."""
+    with contextlib.suppress(OSError):
+        return any(str(address.ip) == host for address in local_addresses(ALL))
+    return False
+
+
 def _can_bind(host: str, flow_info: int, scope_id: int) -> bool:
     """Return whether an IPv6 address is usable. A new one is listed before duplicate address detection has finished."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:

@@ -10,7 +10,8 @@ import dataclasses
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
 from rpcfw._core.text.logs import get_logger
-from rpcfw.registry.registration import Registration
+from rpcfw.registry.registration import WILDCARD_LABEL, Registration
+from rpcfw.registry.zeroconf.addresses import is_local
 from rpcfw.registry.zeroconf.records import Address, Announcement, Parts, registration_of
 
 log = get_logger("rpcfw.registry")
@@ -36,6 +37,8 @@ class _Entry:
     source: Address | None = None
     """The registration's address, if the server has sent from it within the TTL. Such an address is reachable."""
     source_until: float = 0.0
+    is_local_wildcard: bool = False
+    """Whether the address is one of the server's host, and also one of this host."""
 
     def refresh(self, source: Address | None, ttl_s: float, now: float) -> bool:
         """Record an announcement from `source`, and return whether the entry's `source` has changed."""
@@ -144,6 +147,8 @@ class RegistrationCache:
             return changed
         self._sequence += 1
         entry = self._entries[label] = _Entry(merged, registration, now + ttl_s, self._sequence, ttl_s)
+        endpoint = registration.endpoint
+        entry.is_local_wildcard = WILDCARD_LABEL in endpoint.labels and is_local(endpoint.host)
         entry.refresh(announcement.source, ttl_s, now)
         self._labels.setdefault(service, set()).add(label)
         return changed | {service}
@@ -228,8 +233,12 @@ def _one_per_server(entries: Iterable[_Entry]) -> Iterator[_Entry]:
         servers.setdefault(_server_key(entry.registration), []).append(entry)
     for alternatives in servers.values():
         sources = [entry.source for entry in alternatives if entry.source is not None]
-        lowest = min(sources, key=_address_order, default=None)
-        yield from (entry for entry in alternatives if entry.source == lowest)
+        if sources:
+            lowest = min(sources, key=_address_order)
+            yield from (entry for entry in alternatives if entry.source == lowest)
+        else:
+            # Hosts can share an address, such as that of Docker's bridge. It would lead to this host, not the server's.
+            yield from (entry for entry in alternatives if not entry.is_local_wildcard)
 
 
 def _server_key(registration: Registration) -> Hashable:
