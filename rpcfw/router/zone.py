@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Mapping, Sequence
 
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_number, check_text
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.balancer.policy import Node
 from rpcfw.router.derived import Derived, weighted
 
@@ -47,6 +49,7 @@ class PreferZone:
         self._label = label
         self._min_nodes = min_nodes
         self._min_share = min_share
+        self._seed = new_rng().getrandbits(64)
         self._near = Derived(self._choose)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
@@ -68,18 +71,28 @@ class PreferZone:
         serving = weighted(nodes)
         zones = {zone for node in serving if (zone := node.labels.get(self._label))}
         near = [node for node in serving if node.labels.get(self._label) == self._zone]
-        near_count = _server_count(near)
-        total_count = _server_count(serving)
+        near_count = round(sum(map(_represented, near)))
+        total_count = round(sum(map(_represented, serving)))
         average_size = total_count / max(1, len(zones))  # `zones` is empty if no node has the label
         enough = near_count >= self._min_nodes and near_count >= self._min_share * average_size
         if not enough:
             few = f"only {near_count} of {total_count} nodes are in zone {self._zone!r}"
-            return nodes, f"PreferZone: {few}, so the call may go to any zone"
+            return self._without_surplus(nodes, near), f"PreferZone: {few}, so the call may go to any zone"
         # If all nodes are in the zone, return the original list, because balancers cache their state by list identity.
         return (near if len(near) < len(nodes) else nodes), ""
 
+    def _without_surplus(self, nodes: Sequence[Node], near: Sequence[Node]) -> Sequence[Node]:
+        """Reduce a small zone to its fair share of the nodes, because every client's subset has most of that zone."""
+        most = max(map(_represented, nodes), default=1.0)
+        surplus = set()
+        for node in near:
+            draw = random.Random(f"{self._seed} {node.endpoint.address}").random()
+            if draw * most > _represented(node):
+                surplus.add(node)
+        return [node for node in nodes if node not in surplus] if surplus else nodes
 
-def _server_count(nodes: Sequence[Node]) -> int:
-    """Count the servers behind some nodes. In a client's subset, a node also represents servers that were left out."""
+
+def _represented(node: Node) -> float:
+    """Return the number of servers that a node represents. In a client's subset, some of them were left out."""
     # The attribute is optional, because programs can pass their own objects that implement `Node`.
-    return round(sum(getattr(node, "represents", 1.0) for node in nodes))
+    return getattr(node, "represents", 1.0)

@@ -100,6 +100,7 @@ class Cluster(RetryableHandler):
             max_backoff_s=min(connection.max_backoff_s, options.max_backoff_s),
             idle_s=None,  # heartbeats need a connection
         )
+        self.pool_size = connection.pool_size
         shared.greets_with_ping = True
         self.fast_paths: dict[str, FastPath] = {}
         self._shared = shared

@@ -50,6 +50,7 @@ class PoolOwner(Protocol):
     options: ClusterOptions
     balancer: Balancer
     client_id: str
+    pool_size: int
     wait_for_ready: bool
     distrusts_empty_list: bool
     send_to_node: Callable[..., Any]
@@ -324,6 +325,8 @@ class KnownNodes:
             is_overdue = now >= self._end_of_grace(node)
             if is_suspicious and (node.peer.up or node.peer.is_connecting):
                 self._is_frozen |= is_overdue
+            elif is_suspicious and not is_overdue and node.was_lost_while_unlisted:
+                pass  # one network fault may have affected both the registry and this connection
             elif is_overdue or not node.peer.up:
                 where = "in the subset" if node.address in self.listed else "listed in the registry"
                 self._remove(node, f"no longer {where}")
@@ -375,7 +378,10 @@ class KnownNodes:
             self._ready, self._replying, self._registrations_changed = ready, replying, False
         has_open_breaker = len(without(ready, self._index.guarded)) < len(ready)
         must_wait = not ready or not self._first_call_wait.is_over
-        if must_wait or is_mixed or self._options.routers or has_open_breaker:
+        # The fast path needs exactly one connection per node. Otherwise, it would discard its pick, and a rotation
+        # would skip every second node.
+        lacks_sole_connection = self._owner.pool_size > 1 or bool(self._index.one_way)
+        if must_wait or lacks_sole_connection or self._options.routers or has_open_breaker:
             self._leave_fast_path()
         else:
             self._owner.fast_paths[self.service] = self._ready, self._pick if len(ready) > 1 else None

@@ -135,6 +135,11 @@ class Node:
         return self.peer.up and self.registration.service not in self.peer.unhealthy
 
     @property
+    def was_lost_while_unlisted(self) -> bool:
+        """Whether the connection broke unexpectedly after the registry had stopped listing the node."""
+        return self.unlisted_at is not None and self.peer.lost_at > self.unlisted_at
+
+    @property
     def in_flight(self) -> int:
         """The number of calls in progress."""
         return self.statistics.in_flight

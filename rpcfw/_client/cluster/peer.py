@@ -58,6 +58,7 @@ class Peer:
         one_way: whether the endpoint uses datagrams and therefore supports only one-way calls.
         attempted: whether a connection attempt has finished. It includes a native server's first heartbeat.
         losses: the number of times that the peer has gone down.
+        lost_at: when the connection last broke without a graceful close.
         was_silent: whether the peer is down because of missed heartbeats, which makes its failure statistics
             unreliable.
         context: the `contextvars` context for the peer's background work, separate from that of any call.
@@ -90,6 +91,7 @@ class Peer:
         self.unhealthy: frozenset[str] = frozenset()
         self.uses = 0
         self.losses = 0
+        self.lost_at = -math.inf
         self.was_silent = False
         self.context = contextvars.Context()
         self._silence = Silence()
@@ -392,6 +394,7 @@ class Peer:
             if not is_stopped and not self._reports_health:
                 self._came_up()
         elif self.up and channel.is_lost:
+            self.lost_at = asyncio.get_running_loop().time()
             self._went_down(channel.last_end or "the connection was lost")
         elif self.up:
             # The connection was idle or old, or the server is shutting down. Reconnecting will show whether it is up.

@@ -97,6 +97,15 @@ def test_calls_follow_tags_and_zones(policy, kind):
     assert set(make_calls(kind, connect, 20, {"tag": "beta"})) <= {"b", "c"}
 
 
+@pytest.mark.parametrize("policy", ["RoundRobin", "SmoothWeighted"])
+def test_a_rotation_skips_no_node_with_several_connections_per_node(policy):
+    options = rpcfw.ConnectionOptions(pool_size=2)
+    names = make_calls(
+        "steady", lambda: rpcfw.connect(url("a"), url("b"), balancer=BALANCERS[policy](), options=options), 20
+    )
+    assert Counter(names) == {"a": 10, "b": 10}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", ["default", "RoundRobin", "SmoothWeighted", "ConsistentHash", "IpHash"])
 def test_the_first_calls_of_blocking_clients_follow_weights_and_keys(policy):

@@ -41,9 +41,10 @@ async def test_servers_that_answer_are_kept_and_reconnected():
 
 
 @virtual_time
-async def test_a_server_that_stops_after_leaving_the_registry_is_dropped():
+async def test_a_server_that_stops_after_leaving_the_registry_is_dropped_unlike_one_whose_connection_breaks():
     async with emptied() as (fleet, client):
         await fleet.servers["a"].close()
+        fleet.break_link("b")
         await asyncio.sleep(1)
         assert {node.address for node in client.nodes} == {"mem://b", "mem://c"}
 

@@ -1,6 +1,7 @@
 """A client with a subset still finds the nodes that its routers need, and replaces those that are down."""
 
 import asyncio
+from collections import Counter
 
 import pytest
 
@@ -9,7 +10,9 @@ from rpcfw._client.cluster.membership import MAX_REPLACED
 from rpcfw.balancer import ConsistentHash, IpHash, RoundRobin, by_metadata
 from rpcfw.health import Status
 from rpcfw.router import ByTag, ByVersion, Canary, PreferZone, Subset
+from tests.balancer.nodes import PLAIN, FakeNode
 from tests.client.cluster.fleet import Desk, Fleet, shares
+from tests.client.cluster.simulated import assert_shares
 from tests.support.virtual_time import virtual_time
 
 NAMES = [f"n{number}" for number in range(12)]
@@ -58,6 +61,13 @@ async def test_zones_are_compared_by_their_real_sizes(local, min_nodes, stays):
         await fleet.enlist(*NAMES[local:], zone="us")
         client = fleet.connect(cluster={"subset": 2, "routers": [PreferZone("eu", min_nodes=min_nodes)]})
         assert (set(await shares(client.stub(Desk), 8)) <= set(NAMES[:local])) == stays
+
+
+def test_a_zone_that_is_too_small_only_gets_its_share():
+    near, far = FakeNode("near", labels={"zone": "eu"}), FakeNode("far", labels={"zone": "us"})
+    far.represents = 10
+    counts = Counter(near in PreferZone("eu").route([near, far], PLAIN) for _ in range(1000))
+    assert_shares(counts, {True: 1, False: 9})
 
 
 @pytest.mark.parametrize("others", ["weight 0", "down"])

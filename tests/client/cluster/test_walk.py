@@ -79,6 +79,7 @@ class FakeFleet:
     """The parts of a client that a pool uses."""
 
     client_id = "walk"
+    pool_size = 1
     wait_for_ready = distrusts_empty_list = False
     pool: Pool
 

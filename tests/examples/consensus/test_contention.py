@@ -56,7 +56,8 @@ def test_stale_reads_and_a_run_without_unknown_outcomes_are_reported(monkeypatch
     monkeypatch.setattr(linearizability, "_EXPLAIN_STEPS", 1000)  # minimizing counterexamples is slow
     report = run(isolate_follower)
     assert report.violations > 0
-    assert "no order explains" in report.problems[0]
+    # If the final reads also reach the isolated follower, lost writes are reported first.
+    assert any("no order explains" in problem for problem in report.problems)
     assert "no write had an unknown outcome" in report.problems[-1]
 
 
