@@ -29,7 +29,7 @@ async def play(simulation: Simulation) -> None:
     print("A score goes up by one ten times a second. Ada reads it ten times.\n")
     for name, balancer, is_promised in (("any replica", RoundRobin(), False), ("her replica", PINNED, True)):
         async with rpcfw.connect(url("near"), url("far"), balancer=balancer) as client:
-            await client.ready(Copy, nodes=2)  # otherwise all calls go to the first replica that connects
+            await client.ready(Copy, nodes=2)
             replicas = rpcfw.with_options(client.stub(Copy), metadata={"user": "ada"})
             seen = []
             for _ in range(10):
