@@ -226,11 +226,12 @@ class Peer:
         short_lived = 0  # the number of consecutive connections that ended soon after they opened
         while True:
             try:
+                has_pinged = self._reports_health and not channel.connections  # the handshake includes a ping
                 connection = await self._connect(channel, retries)
                 connected_at = loop.time()
                 if connection.usable and not self._reports_health:
                     self._came_up()
-                await self._exchange_heartbeats(channel, connection)
+                await self._exchange_heartbeats(channel, connection, has_pinged=has_pinged)
                 if not self.attempted:
                     self._went_down(
                         channel.last_end or "the connection was closed before the first heartbeat"
@@ -276,7 +277,9 @@ class Peer:
             pacer.refund()  # so that a fleet recovers quickly from a network partition
         return connection
 
-    async def _exchange_heartbeats(self, channel: Channel, connection: PooledConnection) -> None:
+    async def _exchange_heartbeats(
+        self, channel: Channel, connection: PooledConnection, *, has_pinged: bool
+    ) -> None:
         """Exchange heartbeats until the connection stops accepting calls. Any received data counts as a heartbeat."""
         loop = asyncio.get_running_loop()
         session = connection.session
@@ -292,9 +295,7 @@ class Peer:
                 self._apply_heartbeat(session.peer_load)
 
         session.on_pong = on_pong
-        # The first ping went with the handshake, and its answer may have arrived already.
-        has_pinged = self._reports_health and not self.up
-        if has_pinged and session.peer_load:
+        if not self.up and session.peer_load:  # the first answer arrived while this task was waking up
             on_pong()
         # The fraction of the ping interval to wait. The first wait is random, to spread the peers' heartbeats.
         share = self._rng.uniform(0.5, 1.0)
@@ -390,9 +391,12 @@ class Peer:
         channel = self.channel
         assert isinstance(channel, Channel)
         if channel.connections:
-            is_stopped = self._connection_task is None
-            if not is_stopped and not self._reports_health:
+            if self.up or self._connection_task is None:  # a peer that was stopped must stay down
+                return
+            if not self._reports_health:
                 self._came_up()
+            elif not self.draining and (load := channel.connections[0].session.peer_load):
+                self._apply_heartbeat(load)  # it usually arrives together with the handshake
         elif self.up and channel.is_lost:
             self.lost_at = asyncio.get_running_loop().time()
             self._went_down(channel.last_end or "the connection was lost")
