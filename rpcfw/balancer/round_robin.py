@@ -122,9 +122,7 @@ class _Rotation:
             fewest = min(picks)
         picked = nodes[picks.index(fewest)]
         if not picked.available or picked.weight <= 0:
-            usable = [node for node in nodes if node.available]
-            weighted = [node for node in usable if node.weight > 0]
-            picked = min(weighted or usable or nodes, key=counts.__getitem__)
+            picked = min(_most_usable(nodes), key=counts.__getitem__)
         counts[picked] += 1
         self._streak = self._streak + 1 if nodes is self._last_nodes else 1
         self._last_nodes = nodes
@@ -147,6 +145,13 @@ class _Rotation:
                 self._counts[node] = full + (index < self.position + len(self.order))
             self.nodes, self.order = (), []
             self.position = self.rounds = self._streak = 0
+
+
+def _most_usable(nodes: Sequence[Node]) -> Sequence[Node]:
+    """Return the available nodes with a positive weight, or else the available nodes, or else all nodes."""
+    available = [node for node in nodes if node.available]
+    weighted = [node for node in available if node.weight > 0]
+    return weighted or available or nodes
 
 
 def _random_start(nodes: Sequence[Node]) -> dict[Node, int]:
