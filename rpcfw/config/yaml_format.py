@@ -44,6 +44,8 @@ def dump(document: dict[str, Any], previous: str) -> str:
     """Serialize a document. Raises TextError if that would lose comments or anchors in the `previous` text."""
     end = 0
     for token in yaml.scan(previous, yaml.SafeLoader):
+        assert token.start_mark is not None
+        assert token.end_mark is not None
         # The scanner drops comments, so look for them between the tokens.
         skipped = previous[end : token.start_mark.index]
         if getattr(token, "style", None) in ("|", ">"):  # a comment may follow the indicator
