@@ -38,13 +38,38 @@ def substitute(hint: Any, bindings: Bindings) -> Any:
         return hint
     if isinstance(hint, TypeVar):
         return bindings.get(hint, hint)
-    parameters = getattr(hint, "__parameters__", ())
-    # A bare generic class has nothing to substitute. A pydantic model is the exception, because `Page[T]` is the class
-    # `Page` itself.
-    if not parameters or (isinstance(hint, type) and not hasattr(hint, "__pydantic_generic_metadata__")):
+    parameters = _model_parameters(hint)
+    if not parameters and has_generic_model(hint):
+        return _with_substituted_parts(hint, bindings)
+    # A bare generic class has nothing to substitute.
+    if not isinstance(hint, type):
+        parameters = getattr(hint, "__parameters__", ())
+    if not parameters:
         return hint
     generic: Any = hint
     return generic[tuple(bindings.get(parameter, parameter) for parameter in parameters)]
+
+
+def has_generic_model(hint: Any) -> bool:
+    """Return whether a type contains a pydantic model with an unbound variable, as `list[Page[T]]` does.
+
+    Such a `Page[T]` is a class of its own, so neither `typing` nor msgspec sees its variable.
+    """
+    parts = hint if isinstance(hint, list) else get_args(hint)  # a list has the parameters of a Callable
+    return bool(_model_parameters(hint)) or any(map(has_generic_model, parts))
+
+
+def _model_parameters(hint: Any) -> tuple[Any, ...]:
+    """Return the unbound variables of a pydantic model. Its `__parameters__` are those of the original class."""
+    metadata = getattr(hint, "__pydantic_generic_metadata__", None)
+    return metadata["parameters"] if metadata and isinstance(hint, type) else ()
+
+
+def _with_substituted_parts(hint: Any, bindings: Bindings) -> Any:
+    if isinstance(hint, list):
+        return [substitute(parameter, bindings) for parameter in hint]
+    parts = get_args(hint) if get_origin(hint) is collections.abc.Callable else parts_of(hint)
+    return rebuilt(hint, tuple(substitute(part, bindings) for part in parts))
 
 
 def completed(hint: Any, left_open: Container[Any] = ()) -> Any:
