@@ -28,7 +28,7 @@ from rpcfw._core.interface.markers import Marker
 from rpcfw._core.interface.options import MethodOptions
 from rpcfw._core.interface.refusals import label
 from rpcfw._core.interface.spec import MAX_TIMEOUT_S, CallKind, MethodSpec, Offload, Parameter
-from rpcfw._core.tree import Node, node_of
+from rpcfw._core.tree import Anything, Node, Unsupported, node_of
 from rpcfw.errors import InterfaceError, RpcError, ServiceError
 
 _STREAMS = (collections.abc.AsyncIterator, collections.abc.AsyncIterable, collections.abc.AsyncGenerator)
@@ -74,7 +74,7 @@ def read_method(service: str, declared: Declaration) -> MethodSpec:
     """Return the spec of a method, without its fingerprint. Raises InterfaceError if the method is invalid."""
     options = declared.options
     hints = _hints(declared)
-    written = _parameters(declared)
+    written = _parameters(declared, hints)
     provided = declare_dependencies(declared.function, hints)
     parameters = tuple(_parameter(declared, each, hints) for each in written if each.name not in provided)
     streams = [parameter.name for parameter in parameters if parameter.is_stream]
@@ -118,7 +118,7 @@ def _hints(declared: Declaration) -> dict[str, Any]:
         raise declared.fault(str(error), "" if error.name == "return" else error.name) from None
 
 
-def _parameters(declared: Declaration) -> list[inspect.Parameter]:
+def _parameters(declared: Declaration, hints: dict[str, Any]) -> list[inspect.Parameter]:
     parameters = list(signature_of(declared.function).parameters.values())
     is_wrapper = declared.function.__name__ != declared.attribute
     if is_wrapper and any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):
@@ -126,12 +126,24 @@ def _parameters(declared: Declaration) -> list[inspect.Parameter]:
             f"{declared.function.__qualname__} takes *args or **kwargs, so the method's parameters cannot be "
             "determined; if it is a wrapper function, decorate it with @functools.wraps(function)"
         )
-    first = parameters[0] if parameters else None
-    if first is None or first.kind not in (first.POSITIONAL_ONLY, first.POSITIONAL_OR_KEYWORD):
+    if not parameters or not _takes_instance(declared, parameters[0], hints):
         raise declared.fault(
             "the parameter `self` is missing; add it, or use @rpcfw.local if the method is not remote"
         )
     return parameters[1:]
+
+
+def _takes_instance(declared: Declaration, first: inspect.Parameter, hints: dict[str, Any]) -> bool:
+    """Return whether a parameter can be `self`. It may have another name, but then not the type of an argument."""
+    if first.kind not in (first.POSITIONAL_ONLY, first.POSITIONAL_OR_KEYWORD):
+        return False
+    if first.name == "self" or first.name not in hints:
+        return True
+    node = node_of(hints[first.name])
+    if node.cls in _STREAMS:
+        return False
+    is_own_class = getattr(node.cls, declared.attribute, None) is declared.function
+    return is_own_class or isinstance(node, Anything | Unsupported)
 
 
 def _parameter(declared: Declaration, parameter: inspect.Parameter, hints: dict[str, Any]) -> Parameter:
@@ -223,7 +235,12 @@ def _check_function(declared: Declaration, streams_out: bool, streams_in: list[s
             "`async def` without a yield returns a coroutine, not an AsyncIterator; "
             f"use `def {attribute}(...)` in an interface, or `async def` with a yield in an implementation"
         )
-    if not streams_out and (inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function)):
+    if not streams_out and inspect.isgeneratorfunction(function):
+        raise declared.fault(
+            "a regular generator needs @rpcfw.in_thread and `-> Iterator[...]` to return a stream; "
+            "if it does not block, use `async def` and `-> AsyncIterator[...]` instead"
+        )
+    if not streams_out and inspect.isasyncgenfunction(function):
         raise declared.fault(
             "a method that contains `yield` must be defined with `async def` and annotated with `-> "
             "AsyncIterator[...]`"

@@ -348,8 +348,8 @@ MISTAKES = {
             def watch(self) -> Iterator[int]:
                 yield 1
         """,
-        "Shop.watch: a method that contains `yield` must be defined with `async def` and annotated with `-> "
-        "AsyncIterator[...]`",
+        "Shop.watch: a regular generator needs @rpcfw.in_thread and `-> Iterator[...]` to return a stream; "
+        "if it does not block, use `async def` and `-> AsyncIterator[...]` instead",
     ),
     "an Iterable": (
         """
@@ -966,3 +966,15 @@ def test_a_method_may_not_use_a_reserved_stub_name(declare: Declare, name: str) 
         class Shop:
             async def {name}(self) -> int: ...
         """)
+
+
+@pytest.mark.parametrize("first", ["text: str", "order: Order | None = None", "items: AsyncIterator[int]"])
+def test_an_argument_is_not_taken_for_self(declare, first):
+    with pytest.raises(InterfaceError, match=r"Shop\.count: the parameter `self` is missing"):
+        declare(f"@service\nclass Shop:\n    async def count({first}) -> int: ...")
+
+
+@pytest.mark.parametrize("first", ["this", "_: object", "this: Any"])
+def test_self_can_have_another_name(declare, first):
+    module = declare(f"@service\nclass Shop:\n    async def count({first}, text: str) -> int: ...")
+    assert [each.name for each in spec_of(module.Shop).methods["count"].parameters] == ["text"]
