@@ -36,6 +36,7 @@ from rpcfw._core.interface import MethodSpec, ServiceSpec, spec_of, specs_of
 from rpcfw._core.metadata import MetadataChanges, MetadataPairs
 from rpcfw._core.observers.observer import Observer
 from rpcfw._imports import _keeper
+from rpcfw._protocols.calls.stale_stubs import reconcile
 from rpcfw._protocols.calls.stub import Stub, bind_arguments, caller_for
 from rpcfw._protocols.dispatcher import ServerProtocol
 from rpcfw._protocols.native.client.options import ConnectionOptions
@@ -270,6 +271,10 @@ class BlockingStub:
     """Base class for generated blocking stubs. Stubs are thread-safe and cheap to create."""
 
     service: ClassVar[ServiceSpec]
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        reconcile(cls, is_async=False)
 
     def __init__(self, client: BlockingClient) -> None:
         self._client = client

@@ -22,7 +22,7 @@ from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, Guard, is_marked, l
 from rpcfw._core.interface.options import NO_OPTIONS, MethodOptions, attach, options_of
 from rpcfw._core.interface.schema import method_schema, service_document
 from rpcfw._core.interface.signature import Declaration, read_method
-from rpcfw._core.interface.spec import MethodSpec, Offload, ServiceSpec
+from rpcfw._core.interface.spec import MethodsByName, MethodSpec, Offload, ServiceSpec
 from rpcfw.errors import InterfaceError
 
 C = TypeVar("C", bound=type)
@@ -219,7 +219,7 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
         raise InterfaceError(f"{cls.__qualname__}: version must be a string such as '1.0', got {version!r}")
     namespace = namespace_of(frame)
     describer = Describer(namespace)
-    methods: dict[str, MethodSpec] = {}
+    methods = MethodsByName()
     schemas: dict[str, Any] = {}
     for declared in _declarations(cls, namespace):
         spec = read_method(name, declared)

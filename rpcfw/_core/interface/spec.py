@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections.abc import Mapping
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar
 
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.markers import Marker
@@ -129,6 +129,18 @@ class MethodSpec:
     def stream_parameter(self) -> Parameter | None:
         """The parameter that carries the client's stream, if there is one."""
         return next((parameter for parameter in self.parameters if parameter.is_stream), None)
+
+
+class MethodsByName(dict[str, MethodSpec]):
+    """The methods of a service. Generated modules look theirs up at import, so a missing one suggests `rpcfw gen`."""
+
+    def __missing__(self, name: str) -> NoReturn:
+        raise _UnknownMethod(name)
+
+
+class _UnknownMethod(KeyError):
+    def __str__(self) -> str:
+        return f"the interface has no method {self.args[0]!r}; if a generated stub uses it, run `rpcfw gen` again"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)

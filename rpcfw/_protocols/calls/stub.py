@@ -36,6 +36,7 @@ from rpcfw._core.runtime.running_loop import (
 from rpcfw._core.speedups import choice, plain
 from rpcfw._core.speedups.plain import slots_of
 from rpcfw._protocols.calls.reply_stream import ReplyStream
+from rpcfw._protocols.calls.stale_stubs import reconcile
 from rpcfw.errors import Code, InterfaceError, RpcError
 
 T = TypeVar("T")
@@ -118,6 +119,10 @@ class Stub(core.Stub):
     __slots__ = ()
 
     service: ClassVar[ServiceSpec]
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        reconcile(cls, is_async=True)
 
     def __init__(self, client: Caller) -> None:
         self._client = client = caller_for(getattr(self, "service", None), client)
