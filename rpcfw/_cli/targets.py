@@ -16,7 +16,7 @@ from rpcfw._cli.access import Access
 from rpcfw._cli.output import CommandError, Exit, say, suggestion
 from rpcfw._cli.protocol_detection import other_protocol
 from rpcfw._client.client import DEFAULT_TIMEOUT_S
-from rpcfw._core.endpoint import SCHEMES, Endpoint, plain_url
+from rpcfw._core.endpoint import SCHEMES, Endpoint, plain_url, with_protocol
 from rpcfw._core.endpoint import without_password as shown
 from rpcfw._core.idempotency_keys import is_replicated_method
 from rpcfw._core.interface import Schema, service_schema, spec_of
@@ -92,7 +92,7 @@ class TargetServers:
         if not url.startswith(tuple(f"{scheme}://" for scheme in SCHEMES)):
             raise CommandError(_unknown(url), Exit.USAGE)
         try:
-            if Endpoint.parse(url).is_grpc:
+            if with_protocol(Endpoint.parse(url)).is_grpc:
                 self._is_grpc, self._built_in = True, grpc_schemas()
             self.client = rpcfw.connect(
                 url, timeout_s=timeout_s, middleware=[retry_if_replicated], transports=transports

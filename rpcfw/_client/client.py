@@ -24,6 +24,7 @@ from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.peer import version_in
 from rpcfw._client.replicated import ReplicatedCaller
 from rpcfw._client.rules import ClientView, RuleProvider, subscribe
+from rpcfw._client.url_options import client_endpoint
 from rpcfw._client.waiting_channel import MAX_BACKOFF_S, SoleChannel, WaitingChannel
 from rpcfw._core.call import Call, Handler, Middleware, attach_rules, chain, check_timeout
 from rpcfw._core.checks.arguments import (
@@ -377,10 +378,8 @@ class Client:
             )
         for server in source:
             _check_scheme(server)
-        endpoints = [Endpoint.parse(endpoint) for endpoint in source]
+        endpoints = [client_endpoint(url) for url in source]
         for endpoint in endpoints:
-            if endpoint.is_grpc:
-                Keepalive(endpoint.labels)  # raises ValueError for an invalid option
             if not has_transport(endpoint, self._transports):
                 known = ", ".join(f"{scheme}://" for scheme in sorted([*self._transports, SCHEME]))
                 raise ValueError(

@@ -41,7 +41,8 @@ class Endpoint:
         scheme: The transport: ``tcp``, ``tls``, ``unix``, ``mem`` or ``udp``.
             ``grpc`` and ``grpcs`` select gRPC over TCP and TLS.
         host: The host name or IP address. Empty for ``unix``, and the endpoint's name for ``mem``.
-        port: The port. When listening, 0 picks a free port. Always 0 for ``unix`` and ``mem``.
+        port: The port. When listening, 0 picks a free port. It is 0 for ``unix``, and for ``mem`` unless the
+            name ends with a port, as in ``mem://shop:5``.
         path: The socket path for ``unix``, and empty otherwise.
         weight: The relative share of calls for load balancing, 0 or more. Defaults to 100.
         labels: The remaining query parameters, such as the zone, the tag and transport options.
@@ -84,8 +85,9 @@ class Endpoint:
     @property
     def is_grpc(self) -> bool:
         """Whether a client calls this endpoint with gRPC, as for ``grpc://`` or ``unix:///path?protocol=grpc``."""
-        # The label is only for `unix` and `mem`, which have no port and no gRPC scheme of their own.
-        return self.scheme in ("grpc", "grpcs") or (not self.port and self.labels.get("protocol") == "grpc")
+        if self.scheme in NETWORK_SCHEMES:
+            return self.scheme in ("grpc", "grpcs")
+        return self.labels.get("protocol") == "grpc"  # `unix` and `mem` have no gRPC scheme of their own
 
     @property
     def transport(self) -> Endpoint:
@@ -108,6 +110,17 @@ class Endpoint:
     def __str__(self) -> str:
         query = dict(self.labels) if self.weight == 100 else {"weight": str(self.weight), **self.labels}
         return f"{self.address}?{urlencode(query)}" if query else self.address
+
+
+def with_protocol(endpoint: Endpoint) -> Endpoint:
+    """Turn ``tcp://...?protocol=grpc`` into ``grpc://``, and ``tls`` into ``grpcs``.
+
+    This is for the URLs that a client is given. In a registry's entry, `protocol` is an ordinary label.
+    """
+    scheme = {"tcp": "grpc", "tls": "grpcs"}.get(endpoint.scheme)
+    if scheme and endpoint.labels.get("protocol") == "grpc":
+        return dataclasses.replace(endpoint, scheme=scheme)
+    return endpoint
 
 
 def _location_of(parts: SplitResult) -> tuple[str, int, str]:

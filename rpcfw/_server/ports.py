@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint, with_protocol
 from rpcfw._core.reflection import REFLECTION
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher.host import GrpcProtocol, Host
@@ -37,6 +37,10 @@ def listenable(listen: Sequence[str | Endpoint], transports: Mapping[str, Transp
         if endpoint.scheme == "tcp" and "cert" in tls_options:
             logger.warning(
                 "%s is not encrypted and ignores cert=; use tls://, or remove the option", endpoint.address
+            )
+        if (scheme := with_protocol(endpoint).scheme) != endpoint.scheme:
+            logger.warning(
+                "%s ignores protocol=grpc; use %s://, or remove the option", endpoint.address, scheme
             )
     return endpoints
 

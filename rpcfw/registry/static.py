@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
-from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint, with_protocol
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.listing import ANY, Listing
 from rpcfw.registry.refusal import RefusedRegistration
@@ -68,7 +68,8 @@ class StaticRegistry:
         schemes = [option.removeprefix("scheme=") for option in options if option.startswith("scheme=")]
         scheme = schemes[-1] if schemes else "tcp"
         kept = "&".join(option for option in options if not option.startswith("scheme="))
-        return cls([f"{scheme}://{address.strip()}?{kept}" for address in addresses.split(",")])
+        urls = [f"{scheme}://{address.strip()}?{kept}" for address in addresses.split(",")]
+        return cls([with_protocol(Endpoint.parse(each)) for each in urls])
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
         """Return a context manager that raises `RpcError` with `FAILED_PRECONDITION`, as this registry is read-only."""

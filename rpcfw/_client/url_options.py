@@ -1,0 +1,43 @@
+"""Checks the options in the URLs that a program passes to a client.
+
+Any name in a URL's query is a valid label, so an option that does not suit the scheme would silently become one. Such
+URLs work in released programs, so they cause a warning rather than an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rpcfw._core.endpoint import Endpoint, with_protocol
+from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._protocols.calls import keepalive
+
+_SECURE_SCHEMES = {"tcp": "tls", "grpc": "grpcs"}
+
+
+def client_endpoint(url: str | Endpoint) -> Endpoint:
+    """Parse a server's URL, and report options without effect. Raises ValueError if the URL is invalid."""
+    endpoint = Endpoint.parse(url)
+    if isinstance(url, str):  # an `Endpoint` usually comes from a server, with that server's labels
+        endpoint = with_protocol(endpoint)
+        for name, fix in _ignored_options(endpoint):
+            if name in endpoint.labels:
+                warn_once(f"{endpoint.address} ignores the URL option {name}=; {fix}, or remove the option")
+    if endpoint.is_grpc:
+        keepalive.Keepalive(endpoint.labels)  # raises ValueError for an invalid option
+    return endpoint
+
+
+def _ignored_options(endpoint: Endpoint) -> Iterator[tuple[str, str]]:
+    """Yield each option that would have no effect on an endpoint, with the way to get that effect."""
+    yield "timeout_s", "pass timeout_s to connect()"
+    yield "scheme", "start the URL with that scheme"
+    if secure := _SECURE_SCHEMES.get(endpoint.scheme):
+        for name in ("ca", "cert"):
+            yield name, f"use {secure}:// to encrypt the connection"
+    if not endpoint.is_grpc:
+        yield "compression", "use ConnectionOptions(compression=True)"
+        for name in ("authority", *keepalive.OPTIONS):
+            yield name, "use a gRPC URL"
+    elif endpoint.labels.get("compression") not in ("gzip", "identity"):
+        yield "compression", "use compression=gzip"
