@@ -1,0 +1,183 @@
+"""Releases an interface, edits it as the versioning guide says, and tests the verdict of `check` with real calls.
+
+| Verdict  | Promise                                                                        |
+|----------|--------------------------------------------------------------------------------|
+| safe     | Calls between the versions succeed, and every value keeps its meaning          |
+| warning  | Values may be rejected or lost, but none arrives as another value              |
+| any      | A stale stub works with the new version, or fails at import naming `rpcfw gen` |
+
+gRPC is only covered by these promises if there is a lock file.
+"""
+
+import collections
+import contextlib
+import shutil
+import tempfile
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import rpcfw
+from rpcfw.grpc import Grpc
+from rpcfw.transport import default_transports
+from rpcfw_codegen import check
+from tests.codegen.evolution.meaning import Oracle, original
+from tests.codegen.evolution.shapes import Scalar, Slot, argument_lists, cycled
+from tests.codegen.evolution.versions import Version
+
+
+@dataclass
+class Outcome:
+    """The verdict for a pair, and the number of calls and the first violation on each route."""
+
+    verdict: str = "error"
+    report: str = ""
+    calls: collections.Counter = field(default_factory=collections.Counter)
+    violations: dict[str, str] = field(default_factory=dict)
+
+    def __str__(self):
+        return self.report + "\n".join(f"{route}: {text}" for route, text in self.violations.items())
+
+
+async def run_pair(pair, verdict=None):
+    """Return the outcome of a pair. Pass `verdict` to test that one instead of asking `check`."""
+    with tempfile.TemporaryDirectory() as folder:
+        scenario = Scenario(pair, Path(folder).resolve())
+        scenario.outcome.verdict = verdict or scenario.ask_check()
+        await scenario.run()
+        return scenario.outcome
+
+
+class Scenario:
+    def __init__(self, pair, root):
+        self.pair = pair
+        self.outcome = Outcome()
+        self.transports = default_transports()
+        self.recorders = {}
+        self.old = Version(root / "old", pair.old)
+        self.old.write_stubs()
+        if pair.lock == "before release":
+            self.old.write_lock()
+        shutil.copytree(root / "old", root / "new")
+        if pair.lock == "after release":
+            Version(root / "new", pair.old).write_lock()
+        self.new = Version(root / "new", pair.new)
+        if pair.lock != "never":
+            self.new.write_lock()
+
+    def ask_check(self):
+        report = check(self.old.write_schema(), self.new.write_schema())
+        self.outcome.report = report.text() + "".join(f"note: {note}\n" for note in report.notes)
+        if report.breaking:
+            return "breaking"
+        return "warning" if report.warnings else "safe"
+
+    async def run(self):
+        old, new = self.old, self.new
+        stale = self.import_stale_stub()
+        routes = []
+        if stale:
+            routes.append((new, new, {"stale": stale}))
+        if self.outcome.verdict != "breaking":
+            routes.append((old, new, {"runtime": runtime_stub(old), "generated": old.load("stubs").ShopStub}))
+            routes.append((new, old, {"runtime": runtime_stub(new), **({"stale": stale} if stale else {})}))
+        async with contextlib.AsyncExitStack() as servers:
+            for caller, callee, stubs in routes:
+                if callee not in self.recorders:
+                    await self.start_server(callee, servers)
+                await self.call_route(caller, callee, "native", stubs)
+                if self.pair.lock != "never":
+                    await self.call_route(caller, callee, "gRPC", stubs)
+
+    def import_stale_stub(self):
+        try:
+            return self.new.load("stubs").ShopStub
+        except Exception as error:
+            if "rpcfw gen" not in str(error) or self.pair.edit == "append optional parameter":
+                self.outcome.violations["import of the stale stub"] = repr(error)
+            return None
+
+    async def start_server(self, version, servers):
+        recorder = self.recorders[version] = version.load("recorder").Recorder()
+        protocols = [] if self.pair.lock == "never" else [Grpc()]
+        url = f"mem://{version.folder.name}"
+        with version.active():
+            await servers.enter_async_context(
+                rpcfw.serve(recorder, listen=url, protocols=protocols, transports=self.transports)
+            )
+
+    async def call_route(self, caller, callee, protocol, stubs):
+        url = f"mem://{callee.folder.name}"
+        if protocol == "gRPC":
+            url += "?protocol=grpc"
+        with caller.active():
+            async with rpcfw.connect(url, transports=self.transports) as client:
+                for kind, make_stub in stubs.items():
+                    route = f"{caller.folder.name} to {callee.folder.name}, {protocol}, {kind} stub"
+                    try:
+                        stub = make_stub(client)
+                        for released in self.pair.old.methods:
+                            await self.call_method(route, caller, callee, stub, released, kind == "stale")
+                    except Exception as error:
+                        self.outcome.violations.setdefault(route, repr(error))
+
+    async def call_method(self, route, caller, callee, stub, released, is_stale):
+        """Call a released method with every value of its parameters and its result."""
+        ours = counterpart(released, caller)
+        theirs = counterpart(released, callee)
+        offered = released if is_stale else ours
+        rows = argument_lists(stale_parameters(released, ours) if is_stale else ours.slots)
+        results = theirs.result.values()
+        recorder = self.recorders[callee]
+        lossy = self.outcome.verdict == "warning" and caller is not callee
+        for index in range(max(len(rows), len(results))):
+            arguments = caller.evaluate(f"dict({cycled(rows, index)})")
+            recorder.calls = []
+            recorder.result = callee.evaluate(cycled(results, index))
+            try:
+                replies = await invoke(stub, offered, arguments, by_position=index % 2)
+            except rpcfw.RpcError:
+                if not lossy:
+                    raise
+                found = []
+            else:
+                assert [name for name, _ in recorder.calls] == [theirs.name]
+                found = [*Oracle(callee, caller, lossy).values("results", [recorder.result], replies)]
+                self.outcome.calls[route] += 1
+            for name, received in recorder.calls:
+                found += Oracle(caller, callee, lossy).slots(name, ours, arguments, theirs, received)
+            if found:
+                self.outcome.violations.setdefault(route, found[0])
+
+
+def runtime_stub(version):
+    return lambda client: client.stub(version.contract.Shop)
+
+
+def counterpart(released, version):
+    return {original(method.name): method for method in version.interface.methods}[released.name]
+
+
+def stale_parameters(released, current):
+    """Return the parameters of a stale stub, with the types that they have now. A removed one gets a dummy value."""
+    slots = {original(slot.name): slot for slot in current.slots}
+    parameters = []
+    for slot in released.slots:
+        parameter = replace(slots.get(slot.name, Slot("", Scalar("int"))), name=slot.name)
+        if not slot.default:
+            parameter.default_index = None
+        parameters.append(parameter)
+    return parameters
+
+
+async def invoke(stub, method, arguments, by_position):
+    """Call a method, and return a list of its result or its stream's items."""
+    keywords = dict(arguments)
+    positional = []
+    for slot in method.positional():
+        if not by_position or slot.name not in keywords:
+            break
+        positional.append(keywords.pop(slot.name))
+    call = getattr(stub, method.name)(*positional, **keywords)
+    if method.streams:
+        return [item async for item in call]
+    return [await call]

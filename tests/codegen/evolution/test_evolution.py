@@ -1,0 +1,66 @@
+"""A sample of `python -m tests.codegen.evolution`, and proof that its oracle detects wrong verdicts."""
+
+import collections
+import copy
+
+import pytest
+
+from tests.codegen.evolution.constraints import LADDERS, TIGHT, Constrained
+from tests.codegen.evolution.edits import EDITS
+from tests.codegen.evolution.generator import Generator
+from tests.codegen.evolution.interfaces import Interface, Method
+from tests.codegen.evolution.pairs import Pair, pair_of
+from tests.codegen.evolution.scenario import run_pair
+from tests.codegen.evolution.shapes import Enumeration, Scalar, Slot
+from tests.seed import SEED
+
+pytestmark = pytest.mark.slow
+
+NOTE = Slot("note", Scalar("str"), default_index=0)
+STATUS = Slot("status", Enumeration("Status", "Enum", dict.fromkeys(["PAID", "FAILED"], "enum.auto()")))
+COUNT = Slot("count", Constrained(LADDERS[0], TIGHT))
+
+
+def pair_with(edit, parameter):
+    old = Interface([Method("place", [parameter], Slot("result", Scalar("bool")))], None)
+    new = copy.deepcopy(old)
+    EDITS[edit](Generator(1), new)
+    return Pair(edit, old, new, lock="never")
+
+
+async def test_calls_confirm_the_verdict_for_every_kind_of_edit():
+    first = 2 * SEED * len(EDITS)
+    pairs = {seed: pair_of(seed) for seed in range(first, first + len(EDITS))}
+    outcomes = {seed: await run_pair(pair) for seed, pair in pairs.items()}
+
+    failures = [f"seed {seed}: {pairs[seed]}\n{each}" for seed, each in outcomes.items() if each.violations]
+    assert not failures, "\n\n".join(failures)
+    assert {pair.edit for pair in pairs.values()} == EDITS.keys()
+    verdicts = collections.Counter(each.verdict for each in outcomes.values())
+    assert min(verdicts["safe"], verdicts["breaking"]) >= 10
+    routes = {route for each in outcomes.values() if each.verdict == "safe" for route in each.calls}
+    for protocol in ("native", "gRPC"):
+        assert routes >= {
+            f"old to new, {protocol}, runtime stub",
+            f"old to new, {protocol}, generated stub",
+            f"new to old, {protocol}, runtime stub",
+            f"new to old, {protocol}, stale stub",
+            f"new to new, {protocol}, stale stub",
+        }
+
+
+@pytest.mark.parametrize(
+    ("edit", "parameter"), [("insert optional parameter", NOTE), ("insert enum member", STATUS)]
+)
+async def test_an_insertion_does_not_shift_values_unnoticed(edit, parameter):
+    outcome = await run_pair(pair_with(edit, parameter))
+    assert not outcome.violations, str(outcome)
+
+
+@pytest.mark.parametrize(
+    ("edit", "parameter"),
+    [("rename parameter", NOTE), ("reorder enum members", STATUS), ("loosen constraint", COUNT)],
+)
+async def test_a_wrong_verdict_is_detected(edit, parameter):
+    outcome = await run_pair(pair_with(edit, parameter), verdict="safe")
+    assert "new to old, native, runtime stub" in outcome.violations
