@@ -30,9 +30,10 @@ from rpcfw._core.interface.dependencies import dependencies_of, dependency_of, p
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import checks_of
 from rpcfw._core.interface.implementation import implemented_class_spec
-from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, guards_in
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, Guard, Marker, guards_in
 from rpcfw._core.interface.schema_file import document_of
 from rpcfw._core.text.module_files import locate
+from rpcfw._protocols.mcp.markers import ToolMarker
 from rpcfw.errors import InterfaceError
 from rpcfw_codegen.discover import (
     SourceModule,
@@ -244,11 +245,16 @@ def _served_by(cls: type) -> list[ServiceSpec]:
 
 
 def _markers(spec: ServiceSpec) -> list[tuple[str, object]]:
-    """Return the markers that `rpcfw check` compares, such as access rules and routes, each after its method's name."""
+    """Return the markers that identify a served class, each after its method's name."""
     markers = ((name, each) for name, method in spec.methods.items() for each in method.markers)
-    return [
-        (name, each) for name, each in markers if each.schema_name == "access" or hasattr(each, "_contract")
-    ]
+    return [(name, each) for name, each in markers if _identifies_class(each)]
+
+
+def _identifies_class(marker: Marker) -> bool:
+    # A subclass that only describes a tool differently is still the served class.
+    if isinstance(marker, ToolMarker):
+        return False
+    return isinstance(marker, Guard) or marker.schema_name == "access" or hasattr(marker, "_contract")
 
 
 def _name(cls: type) -> str:

@@ -1,4 +1,4 @@
-"""Compares the error codes, access rules and transaction steps of methods between two versions.
+"""Compares the error codes, access rules, guards, tools and transaction steps of methods between two versions.
 
 A change is breaking if it certainly affects an existing caller, and a warning if that depends on facts
 that the schemas do not record.
@@ -6,6 +6,7 @@ that the schemas do not record.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from rpcfw._core.interface import Change, Schema
@@ -18,6 +19,9 @@ def method_changes(old: Schema, new: Schema) -> Iterator[Change]:
     if not (old.get("full_contract") and new.get("full_contract")):
         return
     before, after = (each["methods"] for each in comparable(old, new))
+    comparisons = [_defaults, _errors, _access, _step]
+    if old.get("detailed") and new.get("detailed"):
+        comparisons += [_guards, _tool]
     for name in (each for each in before if each in after):
         path = f"{old['service']}.{name}"
         has_references = _has_references(after[name], new["definitions"])
@@ -25,7 +29,7 @@ def method_changes(old: Schema, new: Schema) -> Iterator[Change]:
         if has_references and not had_references:
             text = "HTTP and gRPC cannot call a method with references; add a new method if they use this one"
             yield Change(path, "reference added", False, f"{path}: {text}", warning=True)
-        for compare in (_defaults, _errors, _access, _step):
+        for compare in comparisons:
             for kind, level, text in compare(before[name], after[name]):
                 yield Change(path, kind, level == "breaking", f"{path}: {text}", level == "warning")
 
@@ -103,6 +107,31 @@ def _admits(rules: list[Schema], others: list[Schema]) -> bool:
 def _spell(rules: list[Schema]) -> str:
     texts = ("@public" if rule["is_public"] else f"@requires({repr(rule['roles'])[1:-1]})" for rule in rules)
     return " ".join(texts) or "the server's default"
+
+
+def _guards(old: Schema, new: Schema) -> Iterator[tuple[str, Level, str]]:
+    # Guards are counted, because those from one factory have the same name.
+    was, now = (Counter[str](method.get("guards", ())) for method in (old, new))
+    for name in was - now:
+        text = f"the guard {name} was removed or renamed: more callers may have access; check that this is intended"
+        yield "guard removed", "warning", text
+    for name in now - was:
+        yield "guard added", "warning", f"the guard {name} was added: it may reject existing callers"
+
+
+def _tool(old: Schema, new: Schema) -> Iterator[tuple[str, Level, str]]:
+    was, now = old.get("tool"), new.get("tool")
+    if not was:
+        if now:
+            yield "tool added", "safe", f"the MCP tool {now['name']!r} was added"
+    elif not now:
+        yield "tool removed", "breaking", f"the MCP tool {was['name']!r} no longer calls it; keep @tool"
+    elif was["name"] != now["name"]:
+        text = f"the MCP tool {was['name']!r} is now named {now['name']!r}: calls of the old name fail"
+        yield "tool renamed", "breaking", f"{text}; use @tool(name={was['name']!r})"
+    elif now["max_items"] < was["max_items"]:
+        text = f"max_items was {was['max_items']} and is now {now['max_items']}: longer streams fail over MCP"
+        yield "tool changed", "warning", text
 
 
 def _step(old: Schema, new: Schema) -> Iterator[tuple[str, Level, str]]:

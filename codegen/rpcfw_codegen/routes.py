@@ -174,6 +174,7 @@ def _as_seen_over_http(route: _Route) -> _Route:
         {**each, "name": names.get(each["name"], each["name"])} for each in route.method["parameters"]
     ]
     method = {**route.method, "parameters": parameters}
+    method.pop("tool", None)
     service = {**route.service, "service": "", "methods": {"": method}, "declared": {}}
     entry = {**route.entry, "sources": {names.get(name, name): each for name, each in sources.items()}}
     return route._replace(service=service, method=method, entry=entry)

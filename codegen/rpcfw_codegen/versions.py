@@ -167,6 +167,11 @@ def _gaps(side: str, schema: Schema, other: Schema) -> Iterator[str]:
     classes = schema.get("implementations")  # only present if none was found, or several that disagree
     if not schema.get("full_contract"):
         yield f"{side} lacks routes, JSON names, error codes, roles and steps; regenerate it to compare them"
+    if not schema.get("detailed"):
+        yield (
+            f"{side} lacks the names of enum members, constraints such as max_digits and strict, validators, guards, "
+            "MCP tools, oneofs and json_name; regenerate it from the same source with this release to compare them"
+        )
     # A missing implementation only matters if that of the other side adds declarations to the interface.
     if classes or (classes is not None and other.get("declared")):
         found = f"several implementations ({', '.join(classes)})" if classes else "no implementation"
@@ -175,6 +180,8 @@ def _gaps(side: str, schema: Schema, other: Schema) -> Iterator[str]:
         yield f"{side}: implementations in {unread} are not compared; define them in a module that can be imported"
     for cls in schema.get("skipped", ()):
         yield f"{cls} is not compared; if you serve it, check a module that defines it and no other implementation"
+    if is_numbered(other) and not is_numbered(schema):
+        yield f"{side} has no protobuf lock file, so field numbers are not compared; create one for that version"
     if is_numbered(schema) and "protobuf" not in schema:
         yield f"{side} lacks protobuf field numbers; create it with `rpcfw gen --schema` to compare them"
 

@@ -256,6 +256,26 @@ def test_an_imported_interface_of_a_reference_is_checked(save, project):
     assert ("method removed", "BREAKING") in found()
 
 
+def test_an_enum_that_gets_a_protobuf_wrapper_is_breaking(save):
+    source = "class Item(BaseModel):\n    size: Size = Size.S5" + INTERFACE.replace("int", "Item")
+    save("old", source, locked=True)
+    save("new", source.replace(": Size", ": Size | None"), locked=True)
+    assert check("old.json", "new.json").breaking
+
+
+def test_the_guards_and_tools_of_an_implementation_are_compared(save):
+    real = "class Real(Stock):\n    {}\n    async def take(self, n: int) -> None: pass"
+    save("old", INTERFACE + real.format("@rpcfw.mcp.tool\n    @rpcfw.guard(lambda: True)"))
+    save("new", INTERFACE + real.format(""))
+    assert found() == {("guard removed", "warning"), ("tool removed", "BREAKING")}
+
+
+def test_a_note_says_that_the_first_lock_file_is_not_compared(save):
+    save("old", INTERFACE)
+    save("new", INTERFACE, locked=True)
+    assert "old.json has no protobuf lock file" in check("old.json", "new.json").notes[0]
+
+
 def test_a_renamed_error_is_a_warning(save):
     save("old", APP)
     save("new", APP.replace("Gone", "Lost"))

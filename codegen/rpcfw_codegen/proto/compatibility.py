@@ -61,9 +61,21 @@ def _define(types: dict[str, Any], descriptor: Any) -> str:
                 "number": field.number,
                 "kind": f"repeated {kind}" if field.is_repeated else kind,
                 "optional": field.has_presence,
+                "required": field.is_required,
+                "json_name": field.json_name,
+                "oneof": _oneof_of(field),
                 **({"type": _define(types, inner)} if inner else {}),
             }
     return str(descriptor.full_name)
+
+
+def _oneof_of(field: Any) -> str:
+    """Return the name of a field's oneof, or an empty string."""
+    oneof = field.containing_oneof
+    # protoc represents `optional` as a oneof with one field, and adds a prefix of "_" and any number of "X".
+    if oneof is None or (len(oneof.fields) == 1 and oneof.name.lstrip("X").startswith("_")):
+        return ""
+    return str(oneof.name)
 
 
 def protobuf_changes(old: Schema | None, new: Schema | None) -> Iterator[Change]:
@@ -110,6 +122,7 @@ def _compared(before: Schema, after: Schema, pairs: list[tuple[str, str]]) -> It
     """Yield the changes between pairs of an old and a new type. Fields are matched by name, or else by number."""
     for old_type, new_type in pairs:  # nested types are appended
         entries = after[new_type]
+        yield from _field_changes(old_type, before[old_type], entries)
         by_number = {entry["number"]: name for name, entry in entries.items()}
         for name, was in before[old_type].items():
             successor = name if name in entries else by_number.get(was["number"])
@@ -118,8 +131,46 @@ def _compared(before: Schema, after: Schema, pairs: list[tuple[str, str]]) -> It
             now = entries[successor]
             if change := _change(f"{old_type}.{name}", was, now, "" if successor == name else successor):
                 yield change
-            if "type" in was and "type" in now and (was["type"], now["type"]) not in pairs:
+            # An enum cannot be compared with a message. `_change` has reported that the kind differs.
+            is_comparable = "type" in was and was["kind"] == now["kind"]
+            if is_comparable and (was["type"], now["type"]) not in pairs:
                 pairs.append((was["type"], now["type"]))
+
+
+def _field_changes(message: str, old: Schema, new: Schema) -> Iterator[Change]:
+    """Yield the changes to the oneofs, JSON names and required fields of a message."""
+    # Enums and the messages in older schema files do not have these entries.
+    if not all("oneof" in entry for entry in (*old.values(), *new.values())):
+        return
+    before, after = (
+        {entry["number"]: {**entry, "name": name} for name, entry in fields.items()} for fields in (old, new)
+    )
+    shared = before.keys() & after.keys()
+    for number, field in (after | before).items():
+        path = f"{message}.{field['name']}"
+        was, now = before.get(number, {}), after.get(number, {})
+        if was.get("required", False) != now.get("required", False):
+            problem = "only one version requires the field, and rejects messages without it; keep its label"
+            yield Change(path, "protobuf label changed", True, f"{path}: {problem}")
+        if number not in shared:
+            continue
+        if was["name"] == now["name"] and was["json_name"] != now["json_name"]:
+            problem = f"its json_name was {was['json_name']!r} and is now {now['json_name']!r}"
+            yield Change(
+                path, "JSON name changed", True, f"{path}: {problem}, so JSON callers lose it; keep the name"
+            )
+        if _rivals(before, number) & shared != _rivals(after, number) & shared:
+            problem = "fields moved into or out of its oneof, so a receiver may drop a value; add a new field instead"
+            yield Change(path, "protobuf oneof changed", True, f"{path}: {problem}")
+        elif bool(was["oneof"]) != bool(now["oneof"]):
+            problem = "it is in a oneof in only one version; check the code that tests which field is set"
+            yield Change(path, "protobuf oneof changed", False, f"{path}: {problem}", warning=True)
+
+
+def _rivals(fields: dict[int, Any], number: int) -> set[int]:
+    """Return the numbers of the other fields in a field's oneof."""
+    oneof = fields[number]["oneof"]
+    return {other for other, field in fields.items() if oneof and field["oneof"] == oneof} - {number}
 
 
 def _change(path: str, was: Schema, now: Schema, new_name: str) -> Change | None:

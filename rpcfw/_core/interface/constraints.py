@@ -86,7 +86,7 @@ def narrowed(schema: Schema, constraints: Mapping[str, Any], choices: list[Schem
         return {**schema, "members": [narrowed(member, constraints, choices) for member in schema["members"]]}
     current = schema.get("narrowed", schema)
     existing = current.get("constraints", {})
-    stricter = {name: value for name, value in constraints.items() if not _is_met(name, value, existing)}
+    stricter = {name: value for name, value in constraints.items() if not is_met(name, value, existing)}
     if "pattern" in stricter and "pattern" in existing:
         # The result describes both patterns for comparisons and messages. It is not a regular expression.
         stricter["pattern"] += f" and {existing['pattern']}"
@@ -99,11 +99,16 @@ def narrowed(schema: Schema, constraints: Mapping[str, Any], choices: list[Schem
 
 def constraint_drift(old: Schema, new: Schema, path: str) -> Drift | None:
     """Compare the constraints of two otherwise identical types. Return the difference, or None."""
-    before, after = _comparable(old), _comparable(new)
+    before, after = (inclusive_bounds(each["kind"], each.get("constraints", {})) for each in (old, new))
     if before == after:
         return None
     was, now = (_format_constraints(version.get("constraints", {})) for version in (old, new))
     tightened, loosened = _any_unmet(after, before), _any_unmet(before, after)
+    return changed_constraints(path, was, now, tightened=tightened, loosened=loosened)
+
+
+def changed_constraints(path: str, was: str, now: str, *, tightened: bool, loosened: bool) -> Drift:
+    """Return the difference between two sets of constraints, given their descriptions."""
     text = f"the constraint was {was} and is now {now}"
     if tightened:
         text += ": the new version refuses values that the old one may send; tighten it once no old side sends them"
@@ -122,10 +127,10 @@ def constraint_drift(old: Schema, new: Schema, path: str) -> Drift | None:
     )
 
 
-def _comparable(schema: Schema) -> dict[str, Any]:
+def inclusive_bounds(kind: str, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return a type's constraints in a form that can be compared: for an int, ``gt=0`` becomes ``ge=1``."""
-    constraints = dict(schema.get("constraints", {}))
-    if schema["kind"] == "int":
+    constraints = dict(given)
+    if kind == "int":
         for bound, inclusive, step in (("gt", "ge", 1), ("lt", "le", -1)):
             if isinstance(constraints.get(bound), int):
                 constraints[inclusive] = constraints.pop(bound) + step
@@ -134,16 +139,18 @@ def _comparable(schema: Schema) -> dict[str, Any]:
 
 def _any_unmet(required: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
     """Return whether any constraint in `required` is not guaranteed by the constraints in `given`."""
-    return any(not _is_met(name, value, given) for name, value in required.items())
+    return any(not is_met(name, value, given) for name, value in required.items())
 
 
-def _is_met(name: str, value: Any, given: Mapping[str, Any]) -> bool:
+def is_met(name: str, value: Any, given: Mapping[str, Any]) -> bool:
     """Return whether every value that satisfies the `given` constraints also satisfies ``name=value``."""
-    if name in ("pattern", "tz"):
-        return bool(given.get(name) == value)
+    if name == "allowed_schemes":
+        return name in given and {*given[name]} <= {*value}
     if name == "multiple_of":
         step = given.get(name)
         return step == value or (isinstance(step, int) and isinstance(value, int) and step % value == 0)
+    if name not in (*_BOUNDS, *_LENGTHS, "max_digits", "decimal_places", "whole_digits"):
+        return bool(given.get(name) == value)
     is_lower_bound = name in ("gt", "ge", "min_length")
     for other in (name, *_RELATED_BOUNDS.get(name, ())):
         bound = given.get(other)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import typing
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from rpcfw._core.custom_types.messages import files_of
@@ -16,8 +17,12 @@ from rpcfw._core.interface.declare import spec_of
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.http_mapping import status_of_declared
 from rpcfw._core.interface.kinds import Schema
+from rpcfw._core.interface.markers import guards_in
+from rpcfw._core.interface.rules import function_name
 from rpcfw._core.interface.schema import method_schema, service_schema
 from rpcfw._core.interface.spec import MethodSpec, ServiceSpec
+from rpcfw._core.tree import PydanticClass, Reach, Record
+from rpcfw._core.tree.classes import config_of
 from rpcfw.errors import InterfaceError, error_info
 
 
@@ -27,32 +32,44 @@ def contract_schema(spec: ServiceSpec) -> Schema:
     If an implementation adds to a method, "declared" holds that method as the interface alone declares it.
     """
     interface = spec_of(spec.interface)
-    methods = {name: _method(method) for name, method in spec.methods.items()}
-    of_interface = {name: _method(method) for name, method in interface.methods.items()}
-    declared = {name: method for name, method in of_interface.items() if method != methods.get(name)}
     schema = {**service_schema(spec)}
-    describer = Describer({})
-    # Describe the types again to find their classes. This fails if an annotation uses the local names of a function,
-    # which were only available when the service was declared.
-    with contextlib.suppress(InterfaceError):
-        for method in spec.methods.values():
-            method_schema(method, describer)
+    describer = Describer({}, detailed=True)
+    # Describe the types again, to add details and to find their classes. This fails if an annotation uses the local
+    # names of a function, which were only available when the service was declared.
+    try:
+        methods, of_interface = _methods(spec, describer), _methods(interface, describer)
         schema["definitions"] = schema["definitions"] | _definitions(describer)
+        schema["detailed"] = True
+    except InterfaceError:
+        methods, of_interface = _methods(spec), _methods(interface)
+    declared = {name: method for name, method in of_interface.items() if method != methods.get(name)}
     if files := files_of(describer.messages.values()):
         schema["proto_messages"] = sorted(describer.messages)
         schema["proto_files"] = [base64.b64encode(file).decode() for file in files.values()]
     # `versions.compatibility` only compares the additional entries if both schemas have "full_contract".
+    # Likewise, "detailed" marks the presence of rules, the names of enum members, guards and tools.
     return {**schema, "methods": schema["methods"] | methods, "declared": declared, "full_contract": True}
 
 
-def _method(method: MethodSpec) -> Schema:
+def _methods(spec: ServiceSpec, describer: Describer | None = None) -> dict[str, Schema]:
+    return {name: _method(method, describer) for name, method in spec.methods.items()}
+
+
+def _method(method: MethodSpec, describer: Describer | None) -> Schema:
     """Return a method's schema with its FastAPI parameter markers, its error codes and the entries of its markers."""
-    schema = {**method.schema, "raises": []}
+    schema = {**method.schema}
+    if describer:
+        detailed = method_schema(method, describer)
+        schema |= {key: detailed[key] for key in ("parameters", "result", "raises")}
+    errors = schema["raises"]
+    schema["raises"] = []
+    if guards := guards_in(method.markers):
+        schema["guards"] = [function_name(each.provider) for each in guards]
     for each in method.parameters:
         for note in without_annotations(each.type)[1]:
             if type(note).__module__ == "fastapi.params" and hasattr(note, "is_required"):
                 schema.setdefault("fastapi", {})[each.name] = {"required": note.is_required()}
-    for error, described in zip(method.raises, method.schema["raises"], strict=True):
+    for error, described in zip(method.raises, errors, strict=True):
         info = error_info(error)
         bases = [base.__name__ for base in error.__mro__[1:] if base in method.raises]
         codes = {"code": info.code.name, "reason": info.reason, "status": status_of_declared(error)}
@@ -70,7 +87,10 @@ def _definitions(describer: Describer, *, in_computed_field: bool = False) -> di
     definitions: dict[str, Any] = describer.finish()
     classes = {key: record.cls for key, record in describer.classes.items()}
     names = _json_names([getattr(cls, "__pydantic_core_schema__", None) for cls in classes.values()])
+    closed = {*_closed_by_models(describer.classes.values())}
     for key, cls in classes.items():
+        if cls in closed:
+            definitions[key]["closed_by_model"] = True
         for field in definitions[key]["fields"]:
             inputs, outputs = names.get((cls, field["name"]), ((), ()))
             if {*inputs, *outputs} - {field["name"]}:
@@ -83,9 +103,20 @@ def _definitions(describer: Describer, *, in_computed_field: bool = False) -> di
     return definitions
 
 
+def _closed_by_models(records: Iterable[Record]) -> Iterator[type]:
+    """Yield the dataclasses and TypedDicts that reject unknown fields when a pydantic class validates them."""
+    for model in (each for each in records if isinstance(each, PydanticClass)):
+        for part in (part for child in model.children for part in child.walk(Reach.OUTSIDE_MODELS)):
+            if (
+                type(part) is Record
+                and (config_of(part.cls) or config_of(model.cls)).get("extra") == "forbid"
+            ):
+                yield part.cls
+
+
 def _computed(info: Any) -> Schema | None:
     """Return the type of a computed field and its classes, or None. The field need not have a supported type."""
-    describer = Describer({}, in_model=True)
+    describer = Describer({}, in_model=True, detailed=True)
     with contextlib.suppress(Exception):  # evaluating an annotation can raise anything
         getter = getattr(info.wrapped_property, "fget", None) or info.wrapped_property.func
         described = describer.describe(typing.get_type_hints(getter).get("return", info.return_type))

@@ -31,6 +31,8 @@ _FAMILY_OF = {
     "map": "map",
 }
 _FAMILY_OF_VALUE = {bool: "bool", int: "int", str: "text", float: "float"}
+_DETAILS = ("rules", "enum_members")
+"""The entries that only a detailed `Describer` writes."""
 
 
 def literal_of(values: Iterable[Any]) -> Schema:
@@ -47,19 +49,53 @@ def flattened(members: Sequence[Schema]) -> list[Schema]:
     """
     others: list[Schema] = []
     nulls: list[Schema] = []
-    values: list[Any] = []
+    literals: list[Schema] = []
     for part in (part for member in members for part in member.get("members", [member])):
         if part["kind"] == "any":
             return [part]
         if part["kind"] == "null":
             nulls = [part]
         elif part["kind"] == "enum" and "name" not in part:
-            values += part["values"]
+            literals.append(part)
         else:
             others.append(part)
+    others = [_with_exemptions(part, literals) for part in others]
     kinds = {part["kind"] for part in others}
-    values = [value for value in values if type(value).__name__ not in kinds]
-    return [*others, *nulls, literal_of(values)] if values else [*others, *nulls]
+    values = [value for part in literals for value in part["values"] if type(value).__name__ not in kinds]
+    return [*others, *nulls, _merged_literal(values, literals)] if values else [*others, *nulls]
+
+
+def _with_exemptions(member: Schema, literals: Sequence[Schema]) -> Schema:
+    """Return a member with the values that its union accepts despite its rules, as in ``PositiveInt | Literal[-1]``."""
+    if "rules" not in member:
+        return member
+    values = [
+        value for part in literals for value in part["values"] if type(value).__name__ == member["kind"]
+    ]
+    return {**member, "rules": [*member["rules"], *(["also", value] for value in values)]}
+
+
+def _merged_literal(values: Iterable[Any], parts: Sequence[Schema]) -> Schema:
+    """Return the schema of a Literal with the details of the Literals that it replaces."""
+    merged = {**literal_of(values)}
+    for key in _DETAILS:
+        if entries := [entry for part in parts for entry in part.get(key, ())]:
+            merged[key] = entries
+    return merged
+
+
+def _either(first: Schema, second: Schema) -> Schema:
+    """Return one schema for two members of a union that have the same type, but different constraints."""
+    merged = {**second}
+    if _without_details(first) != _without_details(second):
+        merged.pop("constraints", None)
+    if first.get("rules") != second.get("rules"):
+        merged["rules"] = [["any_of", sorted((each.get("rules", []) for each in (first, second)), key=repr)]]
+    return merged
+
+
+def _without_details(schema: Schema) -> Schema:
+    return {key: entry for key, entry in schema.items() if key not in _DETAILS}
 
 
 def untagged_union(members: Iterable[tuple[str, Schema]], *, is_nullable: bool) -> Schema:
@@ -68,16 +104,16 @@ def untagged_union(members: Iterable[tuple[str, Schema]], *, is_nullable: bool) 
     A member can itself be a union, if it is a root model.
     """
     by_name: dict[str, Schema] = {}
-    values: list[Any] = []
+    literals: list[Schema] = []
     for name, member in members:
         # All Literals share one name, so their values are merged into one member. A class that happens to be called
         # `literal` has that name too, but its kind is "ref", and it has no values to merge.
         if name == LITERAL_NAME and member["kind"] != "ref":
-            values += [value for part in flattened([member]) for value in part.get("values", ())]
-        elif by_name.setdefault(name, member) != member:  # the same type, with different constraints
-            by_name[name] = {key: entry for key, entry in member.items() if key != "constraints"}
-    if values:
-        by_name[LITERAL_NAME] = literal_of(values)
+            literals += flattened([member])
+        elif by_name.setdefault(name, member) != member:
+            by_name[name] = _either(by_name[name], member)
+    if values := [value for part in literals for value in part.get("values", ())]:
+        by_name[LITERAL_NAME] = _merged_literal(values, literals)
     names = sorted(by_name)
     union = {"kind": "union", "members": [by_name[name] for name in names], "untagged": True, "names": names}
     return with_none(union) if is_nullable else union

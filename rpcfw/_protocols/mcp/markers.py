@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Any, Final, TypeVar, overload
 
-from rpcfw._core.interface import Marker
+from rpcfw._core.interface import Marker, MethodSpec, Schema
 from rpcfw.errors import InterfaceError
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -52,6 +52,10 @@ class ToolMarker(Marker):
 
     def __repr__(self) -> str:
         return "@rpcfw.mcp.tool"
+
+    def _contract(self, method: MethodSpec) -> Schema:
+        # Schema files include this entry, so that `rpcfw check` can report changes that break MCP clients.
+        return {"tool": {"name": self.name or method.name, "max_items": self.max_items}}
 
 
 @overload

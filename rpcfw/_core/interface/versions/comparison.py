@@ -17,6 +17,7 @@ from rpcfw._core.interface.constraints import constraint_drift
 from rpcfw._core.interface.kinds import Definitions, Schema
 from rpcfw._core.interface.notation import spell
 from rpcfw._core.interface.unions import member_key
+from rpcfw._core.interface.versions.details import enum_drifts, rule_drifts
 from rpcfw._core.interface.versions.drift import FINE, Drift, Effect, Fit, Level
 from rpcfw._core.interface.versions.members import (
     MatchedMembers,
@@ -70,6 +71,7 @@ class Comparison:
         new: the definitions of the new version.
         constraints: whether both schemas contain constraints.
         full_contract: whether both schemas contain JSON names and the other entries of `contract_schema`.
+        detailed: whether both schemas contain rules, which are then compared instead of constraints.
         grpc: the level of a change that corrupts values only over gRPC.
     """
 
@@ -80,9 +82,11 @@ class Comparison:
         *,
         constraints: bool = True,
         full_contract: bool = False,
+        detailed: bool = False,
         grpc: Level = "safe",
     ) -> None:
         self.full_contract = full_contract
+        self._is_detailed = detailed
         self._grpc: Level = grpc
         self._old, self._new = old, new
         self._has_constraints = constraints
@@ -142,6 +146,8 @@ class Comparison:
         counts_shared_none: bool = True,
     ) -> None:
         if self.full_contract:
+            for drift in self._details(old, new, path):
+                found.add(drift, always)
             # An implementation may accept fewer values than its interface. See `constraints.narrowed`.
             old, new = old.get("narrowed", old), new.get("narrowed", new)
         if old.get("alternatives") != new.get("alternatives"):
@@ -149,8 +155,16 @@ class Comparison:
             return
         self._structures(old, new, path, found, always, counts_shared_none)
         found.add(self._custom_types(old, new, path), always)
-        if old["kind"] == new["kind"] and self._has_constraints:
+        if old["kind"] == new["kind"] and self._has_constraints and not self._is_detailed:
             found.add(constraint_drift(old, new, path), always)
+
+    def _details(self, old: Schema, new: Schema, path: str) -> Iterator[Drift]:
+        """Compare the enum members and the rules of two types. The rules include those of an implementation."""
+        kinds = {old["kind"], new["kind"]}
+        if kinds == {"enum"}:
+            yield from enum_drifts(old, new, path)
+        if self._is_detailed and (len(kinds) == 1 or kinds == {"array", "set"}):
+            yield from rule_drifts(old, new, path)
 
     def _structures(
         self, old: Schema, new: Schema, path: str, found: _Differences, always: bool, counts_shared_none: bool
@@ -174,7 +188,8 @@ class Comparison:
         elif set(kinds) <= {"array", "set"}:
             if kinds[0] != kinds[1]:
                 text = f"{self._was(old, new)}: both are read as either, but a set loses order and duplicates"
-                found.add(Drift(path, "type changed", text), always)
+                level: Level = "warning" if self.full_contract else "safe"
+                found.add(Drift(path, "type changed", text, at_least=level), always)
             self._types(old["items"], new["items"], f"{path}[]", found, always=always)
         # Two tuples only get here if their lengths differ. The key "reference" marks a `Ref[...]`.
         elif kinds[0] != kinds[1] or kinds[0] == "tuple" or ("reference" in old) != ("reference" in new):
@@ -198,8 +213,11 @@ class Comparison:
         """Compare the overlapping types that an implementation accepts, such as ``PositiveInt | Literal[-1]``."""
         before, after = (each.get("alternatives", [each]) for each in (old, new))
 
+        # Alternatives have constraints, but no rules.
+        comparison = Comparison(self._old, self._new, full_contract=self.full_contract, grpc=self._grpc)
+
         def is_compatible(was: Schema, now: Schema) -> bool:
-            return all(drift.level != "breaking" for drift, _ in self.types(was, now, path))
+            return all(drift.level != "breaking" for drift, _ in comparison.types(was, now, path))
 
         keeps_all = all(any(is_compatible(was, now) for now in after) for was in before)
         text = "the implementation accepts other values now; keep those that old callers send"
@@ -246,6 +264,8 @@ class Comparison:
         if not both:
             found.add(self._other_type(old, new, path), always)
             return
+        if self.full_contract:
+            found.add(self._swapped_class(before, after, path), always)
         usable = [key for key in both if counts_shared_none or before[key]["kind"] != "null"]
         # A difference in one member does not affect every message if a message can use another member instead.
         has_alternative = len(usable) > 1
@@ -261,6 +281,16 @@ class Comparison:
                 name = key if isinstance(key, str) else spell(member, self._new)
                 text = f"{name} is possible here now: the old version refuses it; send it only once all sides are new"
                 found.add(Drift(path, "union member added", text, FINE, _unexpected(name)), always)
+
+    def _swapped_class(self, before: _Members, after: _Members, path: str) -> Drift | None:
+        """Report a class that is still in a union, but whose tag now belongs to another class."""
+        old = {key: spell(member, self._old) for key, member in before.items() if member["kind"] == "ref"}
+        new = {key: spell(member, self._new) for key, member in after.items() if member["kind"] == "ref"}
+        for key, name in old.items():
+            if new.get(key, name) != name and name in new.values():
+                text = f"{name} from the old version arrives as {new[key]}; keep the tag of each class"
+                return Drift(path, "tag changed", text, at_least="breaking")
+        return None
 
     def _paired_members(self, old: Schema, new: Schema) -> tuple[_Members, _Members]:
         """Return the members of both versions of a union. Corresponding members have the same key."""
@@ -300,13 +330,11 @@ class Comparison:
             found.add(Drift(path, "layout changed", f"{text}; make a new class", *effects))
             return found
         found.add(_tags(old, new))
-        owner = Owner(
-            path, "field", old_is_closed=bool(old.get("closed")), new_is_closed=bool(new.get("closed"))
-        )
+        owner = Owner(path, "field", old_is_closed=self._is_closed(old), new_is_closed=self._is_closed(new))
         if old["layout"] == "map":
             self._members(by_name(old["fields"], new["fields"]), owner, found)
             if self.full_contract:
-                for drift in (*_json_names(old, new), *_computed(old, new)):
+                for drift in (*_json_names(old, new), *_computed(old, new, detailed=self._is_detailed)):
                     found.add(drift)
             return found
         members = by_position(old["fields"], new["fields"])
@@ -316,6 +344,9 @@ class Comparison:
         if not any(drift.level == "breaking" for drift in moved):
             self._members(members, owner, found)
         return found
+
+    def _is_closed(self, definition: Schema) -> bool:
+        return bool(definition.get("closed") or (self.full_contract and definition.get("closed_by_model")))
 
     def _members(self, members: MatchedMembers, owner: Owner, found: _Differences) -> None:
         for drift in drifts_of_members(members, owner, (self._old, self._new), self._grpc):
@@ -350,12 +381,12 @@ def _json_names(old: Schema, new: Schema) -> Iterator[Drift]:
         )
 
 
-def _computed(old: Schema, new: Schema) -> Iterator[Drift]:
+def _computed(old: Schema, new: Schema, *, detailed: bool) -> Iterator[Drift]:
     """Yield the changes to the types of the computed fields of a class."""
     for name, was in old.get("computed", {}).items():
         # An entry is None if the schema only has the field's name, for example because its type is unsupported.
         if was and (now := new.get("computed", {}).get(name)):
-            inner = Comparison(was["definitions"], now["definitions"], full_contract=True)
+            inner = Comparison(was["definitions"], now["definitions"], full_contract=True, detailed=detailed)
             for drift, _ in inner.types(was["type"], now["type"], f"{new['name']}.{name}"):
                 # Only servers send computed fields, so it does not matter whether the new version can read them.
                 written = dataclasses.replace(drift, forward=FINE, only_if="written")

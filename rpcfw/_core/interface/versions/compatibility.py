@@ -54,9 +54,12 @@ def compare(old: Schema, new: Schema) -> list[Change]:
     # A schema without "constrained" does not record constraints, so they would all appear as changes.
     have_constraints = bool(old.get("constrained") and new.get("constrained"))
     are_full = bool(old.get("full_contract") and new.get("full_contract"))
+    are_detailed = bool(old.get("detailed") and new.get("detailed"))
     old, new = comparable(old, new)
     grpc = _grpc_level(old, new)
-    comparison = Comparison(*definitions, constraints=have_constraints, full_contract=are_full, grpc=grpc)
+    comparison = Comparison(
+        *definitions, constraints=have_constraints, full_contract=are_full, detailed=are_detailed, grpc=grpc
+    )
     return _changes(_service(old, new, comparison))
 
 
@@ -160,7 +163,8 @@ def _method(old: Schema, new: Schema, path: str, comparison: Comparison) -> Iter
             "calls that it does not know as one-way"
         )
         yield Drift(path, "oneway changed", text, at_least="warning")
-    yield from _parameters(old["parameters"], new["parameters"], path, comparison)
+    parameters = _parameters(old["parameters"], new["parameters"], path, comparison)
+    yield from map(_for_tool, parameters) if "tool" in old and "tool" in new else parameters
     yield from _drifts(comparison.types(old["result"], new["result"], f"{path}.return"), "written")
     yield from _raises(old["raises"], new["raises"], path, comparison)
     if old["timeout_s"] != new["timeout_s"]:
@@ -174,6 +178,14 @@ def _method(old: Schema, new: Schema, path: str, comparison: Comparison) -> Iter
             "that this does no harm"
         )
         yield Drift(path, "idempotent changed", text)
+
+
+def _for_tool(drift: Drift) -> Drift:
+    """Return a change to a method's arguments as it affects an MCP tool, which does not ignore unknown names."""
+    if drift.level != "safe" or drift.kind not in ("parameter removed", "field removed"):
+        return drift
+    text = f"{drift.text}. The MCP tool rejects it from clients that have not listed the tools again"
+    return dataclasses.replace(drift, text=text, at_least="warning")
 
 
 def _parameters(old: list[Schema], new: list[Schema], path: str, comparison: Comparison) -> Iterator[Drift]:
