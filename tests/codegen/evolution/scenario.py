@@ -58,14 +58,18 @@ class Scenario:
         if pair.lock == "before release":
             self.old.write_lock()
         shutil.copytree(root / "old", root / "new")
+        baseline = self.old
         if pair.lock == "after release":
-            Version(root / "new", pair.old).write_lock()
+            # `check` asks for a lock file on both sides. The deployed peers still run without one.
+            baseline = Version(root / "new", pair.old)
+            baseline.write_lock()
+        self.released_schema = baseline.write_schema("released.json")
         self.new = Version(root / "new", pair.new)
         if pair.lock != "never":
             self.new.write_lock()
 
     def ask_check(self):
-        report = check(self.old.write_schema(), self.new.write_schema())
+        report = check(self.released_schema, self.new.write_schema("edited.json"))
         self.outcome.report = report.text() + "".join(f"note: {note}\n" for note in report.notes)
         if report.breaking:
             return "breaking"

@@ -60,9 +60,9 @@ class Version:
         with self.active():
             write(generate_proto("contract", Path("protos")))
 
-    def write_schema(self):
+    def write_schema(self, name):
         """Run `rpcfw gen contract --schema` without its subprocess, and return the path of the saved file."""
-        path = self.folder / "schema.json"
+        path = self.folder / name
         with self.active():
             path.write_text(as_json(services_in("contract", self.folder)), encoding="utf-8")
         return str(path)
