@@ -23,7 +23,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from rpcfw._core.hints import is_protocol
-from rpcfw._core.interface import Schema, ServiceSpec
+from rpcfw._core.interface import MethodSpec, Schema, ServiceSpec
 from rpcfw._core.interface.contract import contract_schema
 from rpcfw._core.interface.declare import spec_of, specs_of
 from rpcfw._core.interface.dependencies import dependencies_of, dependency_of, parameters_of
@@ -33,7 +33,6 @@ from rpcfw._core.interface.implementation import implemented_class_spec
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, Guard, Marker, guards_in
 from rpcfw._core.interface.schema_file import document_of
 from rpcfw._core.text.module_files import locate
-from rpcfw._protocols.mcp.markers import ToolMarker
 from rpcfw.errors import InterfaceError
 from rpcfw_codegen.discover import (
     SourceModule,
@@ -246,15 +245,15 @@ def _served_by(cls: type) -> list[ServiceSpec]:
 
 def _markers(spec: ServiceSpec) -> list[tuple[str, object]]:
     """Return the markers that identify a served class, each after its method's name."""
-    markers = ((name, each) for name, method in spec.methods.items() for each in method.markers)
-    return [(name, each) for name, each in markers if _identifies_class(each)]
+    markers = ((method, each) for method in spec.methods.values() for each in method.markers)
+    return [(method.name, each) for method, each in markers if _identifies_class(each, method)]
 
 
-def _identifies_class(marker: Marker) -> bool:
+def _identifies_class(marker: Marker, method: MethodSpec) -> bool:
     # A subclass that only describes a tool differently is still the served class.
-    if isinstance(marker, ToolMarker):
-        return False
-    return isinstance(marker, Guard) or marker.schema_name == "access" or hasattr(marker, "_contract")
+    if entries := getattr(marker, "_contract", None):
+        return "tool" not in entries(method)
+    return isinstance(marker, Guard) or marker.schema_name == "access"
 
 
 def _name(cls: type) -> str:

@@ -16,7 +16,7 @@ import annotated_types as at
 import pydantic as p
 import pytest
 from google.protobuf import descriptor_pb2, message_factory
-from msgspec import Meta
+from msgspec import Meta, defstruct
 from pydantic import Field
 from pydantic.fields import FieldInfo
 from pydantic_core import core_schema
@@ -125,6 +125,20 @@ def test_swapping_the_tags_of_two_classes_is_breaking(verdict):
     old = tagged("Cat", "a") | tagged("Dog", "b")
     assert verdict(old, tagged("Cat", "b") | tagged("Dog", "a")) == "BREAKING"
     assert verdict(old, tagged("Kitten", "a") | tagged("Dog", "b")) is None
+
+
+def test_changing_a_default_that_is_not_sent_is_breaking(verdict):
+    old, new = (defstruct("Row", [("count", int, default)], omit_defaults=True) for default in (1, 2))
+    assert verdict(old, new) == "BREAKING"
+
+
+@pytest.mark.parametrize(
+    ("declared", "default"), [(str | int, 7), (int | None, 0), (Literal[1, 2], 1), (Any, 1)]
+)
+def test_grpc_does_not_send_the_new_default_of_a_model(verdict, declared, default):
+    old, new = schema(model(declared)), schema(p.create_model("Box", item=(declared, default)))
+    assert verdict(old, new) == "warning"
+    assert verdict(old | {"numbered": True}, new | {"numbered": True}) == "BREAKING"
 
 
 def added(declared, note, value):

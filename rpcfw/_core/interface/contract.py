@@ -21,7 +21,7 @@ from rpcfw._core.interface.markers import guards_in
 from rpcfw._core.interface.rules import function_name
 from rpcfw._core.interface.schema import method_schema, service_schema
 from rpcfw._core.interface.spec import MethodSpec, ServiceSpec
-from rpcfw._core.tree import PydanticClass, Reach, Record
+from rpcfw._core.tree import Model, PydanticClass, Reach, Record
 from rpcfw._core.tree.classes import config_of
 from rpcfw.errors import InterfaceError, error_info
 
@@ -92,6 +92,8 @@ def _definitions(describer: Describer, *, in_computed_field: bool = False) -> di
         if cls in closed:
             definitions[key]["closed_by_model"] = True
         for field in definitions[key]["fields"]:
+            if isinstance(describer.classes[key], Model) and not field["required"]:
+                field["may_be_unset"] = True
             inputs, outputs = names.get((cls, field["name"]), ((), ()))
             if {*inputs, *outputs} - {field["name"]}:
                 field.update(json_inputs=sorted(inputs), json_outputs=sorted(outputs))

@@ -161,7 +161,17 @@ def presence_problem(old: Schema, new: Schema) -> str:
         return (
             "Over gRPC, 0, False or '' from the other version arrives as the default or None; use a new name"
         )
+    if _loses_default(sender=old, reader=new) or _loses_default(sender=new, reader=old):
+        return "Over gRPC, an argument may omit this default, which the other version lacks; use a new name"
     return ""
+
+
+def _loses_default(sender: Schema, reader: Schema) -> bool:
+    """Return whether the sender may omit an unset field of a model in protobuf, although the reader requires it."""
+    # For other kinds, the default is either sent, or read correctly if it is zero.
+    has_no_zero = sender["type"]["kind"] in ("enum", "union", "any", "datetime")
+    is_omitted = sender.get("may_be_unset") and sender.get("default") is not None
+    return bool(has_no_zero and is_omitted and reader["required"])
 
 
 def _loses_zero(sender: Schema, reader: Schema) -> bool:
@@ -197,6 +207,10 @@ def _of_default(old: Schema, new: Schema, owner: Owner) -> Iterator[Drift]:
     # `...` represents a default that the schema does not record, because None is a possible default.
     elif not old["required"] and old.get("default", ...) != new.get("default", ...):
         was, now = (repr(member["default"]) if "default" in member else "made anew" for member in (old, new))
+        if old.get("may_be_absent") or new.get("may_be_absent"):
+            text = f"the default was {was} and is now {now}: it is not sent, so it arrives as the other one; keep it"
+            yield Drift(f"{owner.path}.{new['name']}", "default changed", text, at_least="breaking")
+            return
         text = f"the default was {was} and is now {now}: each side uses its own"
         where_unset = " where nobody has set the field" if owner.noun == "field" else ""
         yield Drift(f"{owner.path}.{new['name']}", "default changed", text + where_unset)
