@@ -30,13 +30,29 @@ def proto_files(services: Sequence[ServiceSpec], output: Path, command: str) -> 
     # Number the interfaces with copies of the locks. If that reveals a renamed class or method, move its numbers to the
     # new name and start again.
     while True:
-        locks = copy.deepcopy(stored)
+        locks = _surveyed(packages, stored)
         texts = _texts(packages, locks, output, command)
         if not any(follow_rename(stored[path], locks[path]) for path in paths):
             break
     for path in paths:
         check_responses(stored[path], locks[path], places[path])
     return texts | {path: locks[path].text() for path in sorted(filter(None, paths))}
+
+
+def _surveyed(
+    packages: dict[str, list[ServiceSpec]], stored: dict[Path | None, Lock]
+) -> dict[Path | None, Lock]:
+    """Return copies of the locks that know the keys of existing classes, so that a new class cannot take one."""
+    surveys = copy.deepcopy(stored)
+    locks = copy.deepcopy(stored)
+    for members in packages.values():
+        layout = ProtoFileBuilder("survey.proto", [service.name for service in members])
+        for service in members:
+            path = lock_path(service.interface)
+            surveys[path].is_survey = True
+            layout.add(list(service.methods.values()), surveys[path])
+            locks[path].class_keys = surveys[path].class_keys
+    return locks
 
 
 def _texts(

@@ -81,6 +81,7 @@ class Form:
         is_in_model: Whether a scalar is part of a pydantic model.
         is_table: Whether a record is a SQLModel table, whose columns may all be None or absent.
         is_recursive: Whether the values have a declared type, but are sent untyped because it is a recursive alias.
+        declared: The class of a record, with its type arguments.
     """
 
     kind: str
@@ -98,6 +99,7 @@ class Form:
     is_in_model: bool = False
     is_table: bool = False
     is_recursive: bool = False
+    declared: object = None
 
     @property
     def doc(self) -> str:
@@ -347,6 +349,7 @@ class Forms:
         is_validated = isinstance(record, PydanticClass)
         form = Form("record", record.cls, label(record.inner), shape=record.shape, is_table=is_table(record))
         form.needs_validation = is_validated or not _is_simple_dataclass(record.cls)
+        form.declared = record.inner
         self._classes[record.inner] = form
         # A factory of pydantic's may need the other fields, so only pydantic can call it.
         may_call_factories = record.class_kind == "dataclass" and not is_validated

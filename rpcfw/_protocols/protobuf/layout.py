@@ -6,6 +6,8 @@ Fields keep the order of their form's members, because `converter` pairs the two
 
 from __future__ import annotations
 
+import collections
+import dataclasses
 import re
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
@@ -81,7 +83,7 @@ class ProtoFileBuilder:
         self._prefix = f".{self.file.package}." if self.file.package else "."
         self._taken = {service for _, _, service in parts}
         self._forms = Forms()
-        self._defined: dict[tuple[Form, Lock], str] = {}
+        self._defined: dict[tuple[Form, Lock, str], str] = {}
         self._lock = Lock(None)
         self._service = ""
 
@@ -161,15 +163,23 @@ class ProtoFileBuilder:
             if (file := form.cls.DESCRIPTOR.file.name) not in self.file.dependency:
                 self.file.dependency.append(file)
             return f".{form.name}"
-        self._lock.use(key, form.name)
-        # A class is defined once per lock file, because two modules may number its fields differently.
-        if (form, self._lock) not in self._defined:
-            key, name = form.name or key, self._reserve_name(pascal_case(form.name) or name)
-            self._defined[form, self._lock] = self._prefix + name
+        if form.name:
+            key = self._stored_label(form, key)
+        # A class is defined once per lock file and key, because each may number its fields differently.
+        identity = (form, self._lock, key)
+        if identity not in self._defined:
+            name = self._reserve_name(pascal_case(form.name) or name)
+            self._defined[identity] = self._prefix + name
             self.comments[name] = form.doc
             define = self._enum if form.kind == "enum" else self._message
             define(form, key, name)
-        return self._defined[form, self._lock]
+        return self._defined[identity]
+
+    def _stored_label(self, form: Form, place: str) -> str:
+        """Return the name that the lock file has for the type at a place."""
+        if form.name and form.kind != "message":
+            return self._lock.key(place, form.name, form.declared or form.cls)
+        return _label(form)
 
     def _import_well_known(self, message: str, file: str) -> str:
         if f"google/protobuf/{file}.proto" not in self.file.dependency:
@@ -206,10 +216,13 @@ class ProtoFileBuilder:
         members = form.members if form.kind == "record" else [RecordField("values", form)]
         if form.kind == "union":
             message.oneof_decl.add(name="kind")
-            members = _alternatives(form)
+            members = self._union_fields(form, key)
             for member in members:
-                if member.form.kind != "message":  # a ``_pb2`` class has no numbers in the lock file
-                    self._lock.use(key, member.form.name)  # so that `rpcfw gen` can detect a renamed class
+                if (
+                    member.form.name and member.form.kind != "message"
+                ):  # a ``_pb2`` class is not in the lock file
+                    label = self._stored_label(member.form, f"{key}.{member.name}")
+                    self._lock.use(key, label)  # so that `rpcfw gen` can detect a renamed class
         entries = []
         for member in members:
             if not _IDENTIFIER.fullmatch(member.name):
@@ -233,6 +246,26 @@ class ProtoFileBuilder:
         if self._extends_models and form.shape.class_kind == "model":
             self._add_model_fields(message, form)
 
+    def _union_fields(self, union: Form, key: str) -> list[RecordField]:
+        """Return the fields of a union. Classes with the same name keep the fields that the lock file has for them."""
+        fields = _alternatives(union)
+        if union.part_names:
+            return fields  # every protocol identifies the members of an untagged union by name and order
+        traits = _unique_traits(fields)
+        names: dict[str, str] = {}  # the final name of each field, by its name in declaration order
+        for trait, default in traits.items():
+            stored = self._lock.union_field(f"{key} {trait}", default)
+            if stored and stored not in names.values():
+                names.setdefault(default, stored)
+        unrecorded = [field for field in fields if field.name not in names]
+        names |= {field.name: field.name for field in unrecorded if field.name not in names.values()}
+        for field in unrecorded:
+            if field.name not in names:
+                names[field.name] = _field_name(_label(field.form), taken=[*names.values()])
+        for trait, default in traits.items():
+            self._lock.use(f"{key} {trait}", names[default])
+        return [dataclasses.replace(field, name=names[field.name]) for field in fields]
+
     def _add_model_fields(self, message: DescriptorProto, model: Form) -> None:
         lists = [model_fields.SET, model_fields.UNSET, model_fields.REPLY_UNSET, model_fields.ZERO]
         if model.is_table:
@@ -253,11 +286,12 @@ class ProtoFileBuilder:
         name = message.name + suffix
         if member.needs_presence or form.kind not in ("list", "map"):
             _add_field(message, member.name, self._type(form, key, name))
-            return _label(form)
+            return self._stored_label(form, key)
         item = self._type(form.parts[-1], f"{key}[]", f"{name}Item")
+        item_label = self._stored_label(form.parts[-1], f"{key}[]")
         if form.kind == "list":
             _add_field(message, member.name, item).label = FieldDescriptorProto.LABEL_REPEATED
-            return f"repeated {_label(form.parts[-1])}"
+            return f"repeated {item_label}"
         # A map is a repeated message with a key and a value, and protobuf prescribes that message's name.
         entry_name = "".join(word[:1].upper() + word[1:] for word in member.name.split("_")) + "Entry"
         entry = message.nested_type.add(name=entry_name, options={"map_entry": True})
@@ -265,7 +299,7 @@ class ProtoFileBuilder:
         _add_field(entry, "value", item).number = 2
         entry_type = f"{self._prefix}{message.name}.{entry.name}"
         _add_field(message, member.name, entry_type).label = FieldDescriptorProto.LABEL_REPEATED
-        return f"map {key_type(form.parts[0])} to {_label(form.parts[-1])}"
+        return f"map {key_type(form.parts[0])} to {item_label}"
 
 
 def _add_field(message: DescriptorProto, name: str, type_name: str) -> FieldDescriptorProto:
@@ -296,6 +330,24 @@ def _alternatives(union: Form) -> list[RecordField]:
                 name = f"{name}_{count + 1}"
         fields.append(RecordField(name, part, needs_presence=True))
     return fields
+
+
+def _unique_traits(fields: Sequence[RecordField]) -> dict[str, str]:
+    """Map each tag or module that identifies one class in a union to the field of that class. Tags come first."""
+    classes = {field.name: field.form for field in fields if field.form.name and field.form.kind != "message"}
+    traits = [(f"{form.name} with {tag}", name) for name, form in classes.items() for tag in _tags(form)]
+    traits += [(f"{form.name} from {form.cls.__module__}", name) for name, form in classes.items()]
+    counts = collections.Counter(trait for trait, _ in traits)
+    return {trait: name for trait, name in traits if counts[trait] == 1}
+
+
+def _tags(form: Form) -> list[str]:
+    """Return the fields of a class that have only one possible value, such as ``kind='card'``."""
+    if form.shape.tag:
+        name, value = form.shape.tag
+        return [f"{name}={value!r}"]
+    constants = [member for member in form.members if len(member.form.choices) == 1]
+    return [f"{member.name}={choice}" for member in constants for choice in member.form.choices]
 
 
 def _field_name(member_name: str, taken: Sequence[str]) -> str:

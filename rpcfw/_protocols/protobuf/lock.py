@@ -2,12 +2,16 @@
 
 A field is identified by its name and type. Entries are never removed, so a number is never reused. The file
 is a Python module, so that packaging tools include it, but it is only read as data.
+
+The numbers of a class are stored under a *key*: its name, or ``Status#2`` for a second class named ``Status``. The
+place that uses a class selects its key, so the class can move to another module.
 """
 
 from __future__ import annotations
 
 import ast
 import json
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -15,9 +19,12 @@ from typing import Any
 from rpcfw._core.text.module_files import lock_path
 from rpcfw.errors import InterfaceError
 
-__all__ = ["Lock", "lock_path"]
+__all__ = ["Lock", "class_name", "lock_path"]
 
 _FORMAT = 1
+_FORMAT_WITH_NAMESAKES = 2
+"""Only written if a reader of format 1 would confuse two classes that have the same name."""
+_SUFFIX = re.compile(r"#\d+$")
 _HEAD = (
     '"""Protobuf field numbers, maintained by `rpcfw gen --lang proto`. Commit this file."""\n\n# fmt: off\n'
 )
@@ -33,9 +40,12 @@ class Lock:
     Attributes:
         table: The number of each entry, by message or enum.
         uses: The names of the classes and methods in the file, by the place that uses them, such as a field or a
-            response. A different name at the same place in `current_uses` reveals a rename.
+            response. A different name at the same place in `current_uses` reveals a rename. It also has the field
+            of each class in a union, by tag and by module.
         current_entries: The entries of each message and enum in the current interfaces.
         current_uses: The names at each place in the current interfaces.
+        class_keys: The key that each class gets at a new place.
+        is_survey: Whether `class_keys` only collects the keys that the file already assigns.
 
     Raises:
         InterfaceError: The file cannot be read or is invalid.
@@ -48,6 +58,73 @@ class Lock:
         self.table, self.uses = _read(path) if path and self.exists else ({}, {})
         self.current_entries: dict[str, Sequence[str]] = {}
         self.current_uses: dict[str, set[str]] = {}
+        self.class_keys: dict[object, str] = {}
+        self.is_survey = False
+        self._has_moved_members = False
+        keys = set(self.table).union(*self.uses.values())
+        self._ambiguous_names = {class_name(key) for key in keys if _SUFFIX.search(key)}
+        self._unique_names = keys - self._ambiguous_names
+
+    def key(self, place: str, name: str, cls: object) -> str:
+        """Return the key of the class at a place, and record that use."""
+        if not place or not (self.exists or self._update):
+            return name
+        for key in self.current_uses.get(place, ()):
+            if class_name(key) == name:
+                return key
+        if key := self._stored_key(place, name):
+            self.class_keys.setdefault(cls, key)
+        elif self._update:
+            key = self._new_key(name, cls)
+        elif name in self._ambiguous_names:
+            raise self._out_of_date(f"it does not record which {name} is used in {place}")
+        else:
+            key = name
+        self.use(place, key)
+        return key
+
+    def _stored_key(self, place: str, name: str) -> str:
+        """Return the key that the file assigns to a class name at a place, or an empty string."""
+        for key in sorted(self.uses.get(place, ())):
+            if class_name(key) == name:
+                return key
+        # A field that was restored, or renamed by hand, has an entry but no recorded use.
+        owner, _, field = place.removesuffix("[]").rpartition(".")
+        for entry in self.table.get(owner, ()):
+            label, _, stored_field = entry.rpartition(" ")
+            key = re.sub(r"^(repeated|map \w+ to) ", "", label)
+            if stored_field == field and class_name(key) == name:
+                return key
+        # A new response or error needs no entry, so a server may already use it with the only key of that name.
+        is_new_response = place.endswith(" response") and place not in self.uses
+        if (is_new_response or place.endswith(" errors")) and name in self._unique_names:
+            return name
+        return ""
+
+    def _new_key(self, name: str, cls: object) -> str:
+        """Return the key that a class has elsewhere, or else the first one that no other class has."""
+        if self.is_survey:
+            return f"{name}#0"  # not in the file, so the fields of the class are new places too
+        if cls not in self.class_keys:
+            key = name
+            count = 1
+            while key in self.class_keys.values():
+                count += 1
+                key = f"{name}#{count}"
+            self.class_keys[cls] = key
+        return self.class_keys[cls]
+
+    def union_field(self, place: str, default: str) -> str:
+        """Return the stored field of a union's member, or an empty string. `default` follows declaration order."""
+        field = min(self.uses.get(place, ()), default="")
+        if field and field != default:
+            self._has_moved_members = True
+        return field
+
+    def _out_of_date(self, reason: str) -> InterfaceError:
+        return InterfaceError(
+            f"{self.path} is out of date: {reason}; run `rpcfw gen --lang proto` to update it"
+        )
 
     def use(self, place: str, name: str) -> None:
         """Record where a named class or a method is used, so that `rpcfw gen` can detect a rename."""
@@ -62,10 +139,7 @@ class Lock:
         known = self.table.setdefault(key, {})
         for entry in entries:
             if entry not in known and not self._update:
-                raise InterfaceError(
-                    f"{self.path} is out of date: it has no number for `{entry}` in {key}; "
-                    "run `rpcfw gen --lang proto` to update it"
-                )
+                raise self._out_of_date(f"it has no number for `{entry}` in {key}")
             known.setdefault(entry, max(known.values(), default=0) + 1)
         used = [known[entry] for entry in entries]
         return used, sorted({*known.values()} - {*used})
@@ -74,7 +148,15 @@ class Lock:
         """Return the content of the lock file."""
         numbers = {key: entries for key, entries in sorted(self.table.items()) if entries}
         uses = {place: sorted(names) for place, names in sorted(self.current_uses.items())}
-        return f"{_HEAD}LOCK = {_literal({'format': _FORMAT, 'numbers': numbers, 'uses': uses})}\n"
+        keys = set(numbers).union(*uses.values())
+        has_namesakes = self._has_moved_members or any(map(_SUFFIX.search, keys))
+        version = _FORMAT_WITH_NAMESAKES if has_namesakes else _FORMAT
+        return f"{_HEAD}LOCK = {_literal({'format': version, 'numbers': numbers, 'uses': uses})}\n"
+
+
+def class_name(key: str) -> str:
+    """Return the name of the class that a key belongs to, such as ``Status`` for ``Status#2``."""
+    return _SUFFIX.sub("", key)
 
 
 def _literal(value: Any, indent: str = "") -> str:
@@ -96,7 +178,7 @@ def _read(path: Path) -> tuple[dict[str, dict[str, int]], dict[str, set[str]]]:
                 document = ast.literal_eval(value)
             case _:
                 raise ValueError("it must end with an assignment to LOCK")
-        if document["format"] != _FORMAT:
+        if document["format"] not in (_FORMAT, _FORMAT_WITH_NAMESAKES):
             raise ValueError(f"format {document['format']!r} requires a newer version of rpcfw")
         numbers: dict[str, dict[str, int]] = document["numbers"]
         for key, entries in numbers.items():
@@ -104,6 +186,8 @@ def _read(path: Path) -> tuple[dict[str, dict[str, int]], dict[str, set[str]]]:
             if len(set(values)) < len(values) or not all(type(each) is int and each > 0 for each in values):
                 raise ValueError(f"the numbers of {key} must be distinct positive integers")
         uses = {place: set(names) for place, names in document["uses"].items()}
+        if not all(isinstance(name, str) for name in set(numbers).union(*numbers.values(), *uses.values())):
+            raise ValueError("all names must be strings")
     except (OSError, SyntaxError, ValueError, LookupError, TypeError, AttributeError) as error:
         raise InterfaceError(f"cannot read the lock file {path}: {error}") from error
     return numbers, uses
