@@ -13,6 +13,7 @@ import importlib
 import importlib.util
 import inspect
 import pkgutil
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -57,6 +58,21 @@ class Interface:
         """Return the undecorated Python function that defines an RPC method."""
         declared = inspect.getattr_static(self.spec.interface, method.attribute)
         return inspect.unwrap(getattr(declared, "__func__", declared))
+
+
+def require_source(text: str, directory: Path) -> None:
+    """Raise CodegenError if the target of `rpcfw gen` is a schema file or the address of a server."""
+    is_address = re.search(r"://|:\d+$", text) is not None
+    # ``shop.json`` may also be the name of a module.
+    is_file = is_path(text) or (directory / text).is_file()
+    if is_address or (is_file and text.lower().endswith((".json", ".yaml", ".yml"))):
+        raise CodegenError(
+            "cannot generate code from a schema file or a running server. There are two ways to get a typed "
+            "client without the server's source:\n"
+            "  1. Share the interface module, which needs no implementation, and call `client.stub(Interface)`.\n"
+            "  2. Export a .proto file in the server's project with `rpcfw gen MODULE --lang proto -o protos`,\n"
+            "     run `rpcfw gen --from-proto FILE.proto -o api` in yours, and connect over gRPC."
+        )
 
 
 def source_module(text: str, directory: Path) -> SourceModule:

@@ -18,6 +18,8 @@ _MARK = re.compile(
 )
 """Matches the line of a generated Python, .proto or JSON file that names its command. Group 2 is the source module."""
 _FROM_PROTO = "Made by `rpcfw gen --from-proto "
+_HEAD_COMMENTS = re.compile(r"^(# Source folder: .*\n)?# fmt: off\n\n", re.MULTILINE)
+"""Matches the comments of a module from a .proto file. The folder may differ in CI, and older modules have neither."""
 _HEAD_CHARACTERS = 2_000
 
 
@@ -26,8 +28,8 @@ class StaleFile:
     """A generated file that is out of date.
 
     Attributes:
-        reason: "stale" if the content differs, "missing" if the file does not exist, or "left over" if the source
-            module no longer declares an interface.
+        reason: "stale" if the content differs, "missing" if the file does not exist, or "left over" if its
+            source no longer exists.
         diff: A unified diff from the current content to the expected content.
         command: The command that updates the file, to be run from the project root.
     """
@@ -47,7 +49,7 @@ def write(files: Sequence[GeneratedFile]) -> list[Path]:
     Raises:
         CodegenError: If an existing file was not generated from the same module or package. No files are written.
     """
-    changes = stale(files)
+    changes = _changes(files)
     texts = {file.path: file.text for file in files}
     for change in changes:
         if change.reason == "left over":
@@ -55,19 +57,32 @@ def write(files: Sequence[GeneratedFile]) -> list[Path]:
         else:
             change.path.parent.mkdir(parents=True, exist_ok=True)
             change.path.write_text(texts[change.path], encoding="utf-8", newline="\n")
+    for folder in sorted({change.path.parent for change in changes}, reverse=True):  # subfolders come first
+        if not any(folder.iterdir()):
+            folder.rmdir()
     return [change.path for change in changes]
 
 
 def stale(files: Sequence[GeneratedFile]) -> list[StaleFile]:
-    """Return the files that `write` would change, sorted by path.
+    """Return the files that are out of date, sorted by path.
 
     Raises:
         CodegenError: If an existing file was not generated from the same module or package.
     """
+    current = {file.path for file in files if _has_same_code(file)}
+    return [change for change in _changes(files) if change.path not in current]
+
+
+def _has_same_code(file: GeneratedFile) -> bool:
+    present = _read(file.path) or ""
+    return _HEAD_COMMENTS.sub("", present) == _HEAD_COMMENTS.sub("", file.text)
+
+
+def _changes(files: Sequence[GeneratedFile]) -> list[StaleFile]:
     found: list[StaleFile] = []
     for file in files:
         present = _read(file.path)
-        if present is not None:
+        if present is not None and present != file.text:
             _check_ours(file, present)
         if present != file.text:
             reason: Literal["stale", "missing"] = "stale" if present is not None else "missing"
@@ -75,11 +90,16 @@ def stale(files: Sequence[GeneratedFile]) -> list[StaleFile]:
                 StaleFile(file.path, reason, _diff(file.path, present or "", file.text), file.command)
             )
     modules = [file.path for file in files if file.path.suffix == ".py" and not is_lock(file.path.name)]
+    leftovers = {path for file in files for path in file.leftovers if path.exists()}
     for folder in {path.parent for path in modules}:
         for path in sorted(set(folder.glob("*.py")) - {file.path for file in files}):
-            text = _read(path) or ""
-            if _is_related(_target_in(text), _target_in(files[0].text)):
-                found.append(StaleFile(path, "left over", _diff(path, text, ""), files[0].command))
+            if _is_related(_target_in(_read(path) or ""), _target_in(files[0].text)):
+                leftovers.add(path)
+    for path in leftovers:
+        # If the file system ignores case, the old name of a file may still refer to a current file.
+        if any(file.path.exists() and file.path.samefile(path) for file in files):
+            continue
+        found.append(StaleFile(path, "left over", _diff(path, _read(path) or "", ""), files[0].command))
     return sorted(found, key=lambda change: change.path)
 
 

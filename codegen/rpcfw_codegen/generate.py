@@ -14,6 +14,7 @@ from rpcfw_codegen.discover import (
     importing_from,
     interfaces_of,
     modules_of,
+    require_source,
     source_module,
 )
 from rpcfw_codegen.emit import class_names, module_text, package_text
@@ -36,11 +37,13 @@ class GeneratedFile:
         path: The destination path.
         text: The file's content.
         command: The command that regenerates the file, as shown in its docstring.
+        leftovers: Outdated files of the same command, which `write` deletes.
     """
 
     path: Path
     text: str
     command: str
+    leftovers: tuple[Path, ...] = ()
 
 
 def generate(
@@ -63,6 +66,7 @@ def generate(
     """
     directory = (directory or Path.cwd()).resolve()
     output = directory / output
+    require_source(target, directory)
     read = source_module(target, directory)
     package = _package_of(read, output)
     project = _project_of(output)
@@ -105,6 +109,7 @@ def generate_openapi(
     """
     directory = Path.cwd().resolve()
     output = directory / output
+    require_source(target, directory)
     read = source_module(target, directory)
     command = f"{_command(read, output, _project_of(output) or read.root, DEFAULT_WIDTH)} --lang openapi"
     with importing_from(read.root):
@@ -128,15 +133,18 @@ def generate_proto(target: str, output: Path) -> list[GeneratedFile]:
     """
     require_protobuf()
     from rpcfw_codegen.proto.export import proto_files
+    from rpcfw_codegen.proto.leftovers import leftover_protos
 
     directory = Path.cwd().resolve()
     output = directory / output
+    require_source(target, directory)
     read = source_module(target, directory)
     command = f"{_command(read, output, _project_of(output) or read.root, DEFAULT_WIDTH)} --lang proto"
     with importing_from(read.root):
         services = [each.spec for found in _sources(read, leave_out="").values() for each in found]
         texts = proto_files(services, output, command)
-    return [GeneratedFile(path, text, command) for path, text in texts.items()]
+    leftovers = tuple(leftover_protos(output, command, texts))
+    return [GeneratedFile(path, text, command, leftovers) for path, text in texts.items()]
 
 
 def generate_from_proto(
@@ -156,16 +164,23 @@ def generate_from_proto(
         CodegenError: If a file cannot be read or compiled.
     """
     require_protobuf("grpc_tools")
+    from rpcfw_codegen.proto.leftovers import PACKAGE_TEXT, leftover_modules, source_folders
     from rpcfw_codegen.proto.modules import python_modules
-    from rpcfw_codegen.proto.protoc import compile_files
+    from rpcfw_codegen.proto.protoc import compile_files, import_roots
 
     options = [*map(str, sources), *(f"-I {each}" for each in includes)]
     command = f"rpcfw gen --from-proto {' '.join(options)} -o {output}"
-    texts, warnings = python_modules(*compile_files(sources, includes))
+    roots = import_roots(sources, includes)
+    if any(path.is_absolute() for path in (*sources, *includes)):
+        # The path to a folder outside the project may differ between machines, so modules do not record it.
+        project = _project_of(output) or Path.cwd().resolve()
+        roots = [root for root in roots if root.is_relative_to(project)]
+    folders = source_folders(roots, output)
+    texts, warnings = python_modules(*compile_files(sources, includes), folders)
+    leftovers = tuple(leftover_modules(output, folders, {output / path for path in texts}))
     packages = sorted({output / parent / "__init__.py" for path in texts for parent in path.parents})
-    files = [GeneratedFile(output / path, text, command) for path, text in texts.items()]
-    package_doc = '"""Modules generated from .proto files."""\n'
-    files += [GeneratedFile(path, package_doc, command) for path in packages if not path.exists()]
+    files = [GeneratedFile(output / path, text, command, leftovers) for path, text in texts.items()]
+    files += [GeneratedFile(path, PACKAGE_TEXT, command) for path in packages if not path.exists()]
     return files, warnings
 
 

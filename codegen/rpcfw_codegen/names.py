@@ -13,7 +13,10 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from rpcfw_codegen.layout import Bracket, SourceLayout
+from rpcfw_codegen.layout import SourceLayout, text_width
+
+_IMPORT_WIDTH = 88
+"""ruff's default line length. With a greater one, ruff also accepts a wrapped import, because of its trailing comma."""
 
 
 class Origin(NamedTuple):
@@ -82,6 +85,10 @@ class Names:
             self._local_names.setdefault(origin, first or module)
         return f"{self._local_names[origin]}{dot}{rest}"
 
+    def add_alias(self, module: str, name: str, alias: str) -> None:
+        """Import an object under a name that the caller has chosen. Use this instead of `refer` and `settle`."""
+        self._local_names[Origin(module, name)] = alias
+
     def settle(self, reserved: Iterable[str]) -> None:
         """Assign a unique name to each recorded import, avoiding the names in `reserved`."""
         taken = set(reserved)
@@ -139,9 +146,8 @@ class Names:
         bare = spelled.lstrip(".")
         statement = f"from {spelled} import "
         lines = [f"{statement}{', '.join(names)}{alias}"]
-        if len(lines[0]) > layout.width and not alias:
-            items = Bracket("", "(", tuple(names), ")", comma_if_single=True, is_literal=True)
-            lines = layout.lines(items, before=statement)
+        if text_width(lines[0]) > min(layout.width, _IMPORT_WIDTH):
+            lines = [f"{statement}(", *(f"    {name}{alias}," for name in names), ")"]
         # `from` imports follow plain ones, whose keys start with 0. Those with more leading dots come first.
         order = (1, len(bare) - len(spelled), _natural(bare), bare, _member_order(names[0]))
         sections.setdefault(self._place.section(spelled), []).append((order, lines))

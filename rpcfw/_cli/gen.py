@@ -18,6 +18,13 @@ from rpcfw_codegen import (
     stale,
     write,
 )
+from rpcfw_codegen.discover import require_source
+
+
+def check_targets(targets: list[str]) -> None:
+    """Raise CodegenError if a target is a schema file or the address of a server."""
+    for target in targets:
+        require_source(target, Path.cwd())
 
 
 def files_of(target: str, output: Path, *, language: str, width: int) -> list[GeneratedFile]:

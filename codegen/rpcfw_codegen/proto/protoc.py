@@ -36,13 +36,8 @@ def compile_files(
     Raises:
         CodegenError: If a file cannot be read, or protoc rejects it.
     """
-    for folder in includes:
-        if not folder.is_dir():
-            raise CodegenError(f"the include path {folder} is not a folder")
     paths = [source.parent.resolve() / source.name for source in sources]
-    roots = [folder.resolve() for folder in includes]
-    guessed = {_root_of(path) for path in paths if not any(map(path.is_relative_to, roots))}
-    roots += sorted(guessed)  # a parent comes before its subfolders
+    roots = import_roots(sources, includes)
     found: dict[str, Path] = {}
     for path in paths:
         name = next(path.relative_to(root).as_posix() for root in roots if path.is_relative_to(root))
@@ -68,6 +63,17 @@ def compile_files(
             hint = "\npass the folders that contain imported files with -I" if "not found" in problems else ""
             raise CodegenError(f"protoc failed:\n{problems}{hint}")
         return list(FileDescriptorSet.FromString(Path(temporary, "descriptors").read_bytes()).file), names
+
+
+def import_roots(sources: Sequence[Path], includes: Sequence[Path]) -> list[Path]:
+    """Return the folders to which the names of .proto files are relative, in search order."""
+    for folder in includes:
+        if not folder.is_dir():
+            raise CodegenError(f"the include path {folder} is not a folder")
+    paths = [source.parent.resolve() / source.name for source in sources]
+    roots = [folder.resolve() for folder in includes]
+    guessed = {_root_of(path) for path in paths if not any(map(path.is_relative_to, roots))}
+    return roots + sorted(guessed)  # a parent comes before its subfolders
 
 
 def _copy(found: dict[str, Path], roots: Sequence[Path], destination: Path) -> None:

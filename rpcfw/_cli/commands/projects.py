@@ -91,6 +91,7 @@ def gen(  # noqa: PLR0913  # one parameter per option
         if schema:
             generator.print_schema(targets[0])
             return
+        generator.check_targets(targets)
         if output is None:
             raise CommandError(
                 "missing option -o DIR; specify an output directory, or use --schema to print the schema",
