@@ -150,6 +150,13 @@ def test_classes_that_share_their_numbers_in_format_1_still_do(deploy):
     assert LOCK.read_text() == text
 
 
+def test_a_union_member_keeps_its_field_if_a_namesake_takes_its_module(deploy, project):
+    deployed = deploy(service("shop.A", "f(self, v: a.Event | int) -> None"))
+    project.module("a.py", TYPES.format(*"zx"), head="")
+    project.module("c.py", TYPES.format(*"xy"), head="")
+    assert deploy(service("shop.A", "f(self, v: a.Event | c.Event | int) -> None")).items() > deployed.items()
+
+
 def test_separate_numbers_require_format_2(deploy):
     deploy(BOTH)
     assert '"format": 2' in LOCK.read_text()

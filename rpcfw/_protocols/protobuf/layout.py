@@ -263,7 +263,7 @@ class ProtoFileBuilder:
             if field.name not in names:
                 names[field.name] = _field_name(_label(field.form), taken=[*names.values()])
         for trait, default in traits.items():
-            self._lock.use(f"{key} {trait}", names[default])
+            self._lock.current_union_fields[f"{key} {trait}"] = names[default]
         return [dataclasses.replace(field, name=names[field.name]) for field in fields]
 
     def _add_model_fields(self, message: DescriptorProto, model: Form) -> None:

@@ -44,6 +44,7 @@ class Lock:
             of each class in a union, by tag and by module.
         current_entries: The entries of each message and enum in the current interfaces.
         current_uses: The names at each place in the current interfaces.
+        current_union_fields: The fields of the classes in the current unions, which are saved with the uses.
         class_keys: The key that each class gets at a new place.
         is_survey: Whether `class_keys` only collects the keys that the file already assigns.
 
@@ -58,6 +59,7 @@ class Lock:
         self.table, self.uses = _read(path) if path and self.exists else ({}, {})
         self.current_entries: dict[str, Sequence[str]] = {}
         self.current_uses: dict[str, set[str]] = {}
+        self.current_union_fields: dict[str, str] = {}
         self.class_keys: dict[object, str] = {}
         self.is_survey = False
         self._has_moved_members = False
@@ -148,6 +150,7 @@ class Lock:
         """Return the content of the lock file."""
         numbers = {key: entries for key, entries in sorted(self.table.items()) if entries}
         uses = {place: sorted(names) for place, names in sorted(self.current_uses.items())}
+        uses |= {place: [field] for place, field in sorted(self.current_union_fields.items())}
         keys = set(numbers).union(*uses.values())
         has_namesakes = self._has_moved_members or any(map(_SUFFIX.search, keys))
         version = _FORMAT_WITH_NAMESAKES if has_namesakes else _FORMAT
