@@ -172,3 +172,19 @@ def test_members_of_a_tagged_union_keep_their_fields(deploy, name):
     both = numbers("c", "a")
     assert first < both == numbers("a", "c")
     assert numbers("c") < both
+
+
+def test_one_of_two_classes_that_share_their_numbers_can_be_renamed(deploy, project):
+    source = service("shop.A", "f(self, one: a.Item, two: b.Item, more: list[b.Item]) -> None")
+    deploy(source.replace("b.Item", "a.Item"))
+    deployed = deploy(source)
+    project.module("b.py", TYPES.format(*"yx").replace("Item", "Row"), head="")
+    assert deploy(source.replace("b.Item", "b.Row")) == deployed
+
+
+@pytest.mark.parametrize("union", ["a.Event | b.Event", "b.Event | a.Event", "b.Event | int"])
+def test_a_namesake_in_a_union_can_be_renamed(deploy, project, union):
+    source = service("shop.A", f"f(self, one: a.Event, two: {union}) -> None")
+    deployed = deploy(source)
+    project.module("b.py", TYPES.format(*"yx").replace("Event", "Row"), head="")
+    assert [*deploy(source.replace("b.Event", "b.Row")).values()] == [*deployed.values()]

@@ -9,10 +9,11 @@ An "entry" is a field's type and name, separated by a space, or the name of an e
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from rpcfw._protocols.protobuf.layout import pascal_case, snake_case
-from rpcfw._protocols.protobuf.lock import Lock
+from rpcfw._protocols.protobuf.lock import Lock, class_name
 from rpcfw_codegen.errors import CodegenError
 
 
@@ -41,7 +42,7 @@ def follow_rename(stored: Lock, trial: Lock) -> bool:
                     f"cannot tell whether {new} replaces {' or '.join(best)}; rename one at a time, or remove "
                     f'the names that it does not replace from "{place}" under "uses" in {stored.path}'
                 )
-            _rename(stored, best[0], new, keep=any(best[0] in each for each in trial.current_uses.values()))
+            _rename(stored, trial, best[0], new)
             stored.uses[place] = stored.uses[place] - {best[0]} | {new}
             return True
     return False
@@ -84,8 +85,8 @@ def _similarity(stored: Lock, trial: Lock, place: str, old: str, new: str) -> fl
     return shared + 1 if place.endswith(" response") else shared
 
 
-def _rename(lock: Lock, old: str, new: str, *, keep: bool) -> None:
-    """Give `new` the numbers of `old` and of its anonymous types. If `keep` is true, `old` is still in use."""
+def _rename(lock: Lock, trial: Lock, old: str, new: str) -> None:
+    """Give `new` the numbers of `old` and of its anonymous types."""
 
     def renamed(key: str) -> str:
         return new + key[len(old) :] if key == old or key.startswith((f"{old}.", f"{old} ")) else key
@@ -95,15 +96,24 @@ def _rename(lock: Lock, old: str, new: str, *, keep: bool) -> None:
         label, _, field = entry.rpartition(" ")
         if not field.isidentifier() or not f" {label}".endswith(f" {old}"):
             return entry
-        if field == f"{snake_case(old)}_value" and owner in lock.uses:  # a member of a union
-            field = f"{snake_case(new)}_value"
+        is_member = re.fullmatch(rf"{snake_case(class_name(old))}(_\d+)?_value(_\d+)?", field)
+        if is_member and owner in lock.uses:  # a member of a union
+            field = f"{snake_case(class_name(new))}_value"
         return f"{label.removesuffix(old)}{new} {field}"
 
     table = {renamed(key): dict(entries) for key, entries in lock.table.items() if renamed(key) != key}
     uses = {renamed(place): set(names) for place, names in lock.uses.items() if renamed(place) != place}
     lock.table |= table
     lock.uses |= uses
-    if not keep:
+    if any(old in names for names in trial.current_uses.values()):
+        # Another class still has the old name, so only the fields that changed their class move.
+        for owner, current in trial.current_entries.items():
+            entries = lock.table.get(owner, {})
+            for entry in sorted(entries.keys() - {*current}):
+                successor = retyped(entry, owner)
+                if successor in current and successor not in entries:
+                    entries[successor] = entries.pop(entry)
+    else:
         lock.table = {
             key: {retyped(entry, key): number for entry, number in entries.items()}
             for key, entries in lock.table.items()
