@@ -18,6 +18,13 @@ from rpcfw_codegen.layout import INDENT, Bracket, SourceLayout, subscript, text_
 from rpcfw_codegen.names import Names, Place, export_order
 from rpcfw_codegen.predicates import Predicate, predicate_lines
 
+_ADVICE_IF_STALE = (
+    "except (ImportError, AttributeError, IndexError) as error:",
+    '    error.add_note("Interface changed? Run `rpcfw gen`.")',
+    "    raise",
+)
+"""A stub may refer to a class, an enum member or a parameter that is gone. Importing any stub runs this handler."""
+
 
 def module_text(
     interfaces: Sequence[Interface],
@@ -63,7 +70,9 @@ def package_text(target: str, exports: dict[str, list[str]], command: str, layou
     lines = [
         *_heading(target, command),
         "",
-        *here.imports(layout),
+        "try:",
+        *here.imports(layout, INDENT),
+        *_ADVICE_IF_STALE,
         "",
         *layout.lines(listed, before="__all__ = "),
     ]

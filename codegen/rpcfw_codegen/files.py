@@ -20,6 +20,9 @@ _MARK = re.compile(
 _FROM_PROTO = "Made by `rpcfw gen --from-proto "
 _HEAD_COMMENTS = re.compile(r"^(# Source folder: .*\n)?# fmt: off\n\n", re.MULTILINE)
 """Matches the comments of a module from a .proto file. The folder may differ in CI, and older modules have neither."""
+_TRY_IMPORTS = re.compile(r"^try:\n|^except .*\n.*\n +raise\n", re.MULTILINE)
+"""Matches the `try` statement around a package's imports, which older files lack."""
+_IMPORT = re.compile(r"^ *from \S+ import (?:\([^)]*\)|.*)", re.MULTILINE)
 _HEAD_CHARACTERS = 2_000
 
 
@@ -74,8 +77,13 @@ def stale(files: Sequence[GeneratedFile]) -> list[StaleFile]:
 
 
 def _has_same_code(file: GeneratedFile) -> bool:
-    present = _read(file.path) or ""
-    return _HEAD_COMMENTS.sub("", present) == _HEAD_COMMENTS.sub("", file.text)
+    return _code_of(_read(file.path) or "") == _code_of(file.text)
+
+
+def _code_of(text: str) -> str:
+    """Return a file's text without the details that earlier releases wrote differently, such as wrapped imports."""
+    text = _TRY_IMPORTS.sub("", _HEAD_COMMENTS.sub("", text))
+    return _IMPORT.sub(lambda statement: " ".join(re.findall(r"[\w.]+", statement[0])), text)
 
 
 def _changes(files: Sequence[GeneratedFile]) -> list[StaleFile]:

@@ -113,8 +113,9 @@ class Names:
             return 1, origin
         return (2 if self._is_known(origin) else 3), origin
 
-    def imports(self, layout: SourceLayout) -> list[str]:
+    def imports(self, layout: SourceLayout, indent: int = 0) -> list[str]:
         """Return the lines of the import block, without the ``__future__`` import."""
+        width = min(layout.width, _IMPORT_WIDTH) - indent
         # The statements of each isort section, each as a sort key and its lines.
         sections: dict[int, list[tuple[tuple[object, ...], list[str]]]] = {}
         members: dict[str, list[str]] = {}
@@ -124,20 +125,21 @@ class Names:
                 section = sections.setdefault(self._place.section(module), [])
                 section.append(((0, _natural(module)), [statement]))
             elif called != name:
-                self._add_import(sections, layout, module, [name], f" as {called}")
+                self._add_import(sections, width, module, [name], f" as {called}")
             elif module != "builtins":
                 members.setdefault(module, []).append(name)
         for module, names in members.items():
-            self._add_import(sections, layout, module, sorted(names, key=_member_order), "")
+            self._add_import(sections, width, module, sorted(names, key=_member_order), "")
         blocks = [
-            [text for _, lines in sorted(sections[number]) for text in lines] for number in sorted(sections)
+            [" " * indent + text for _, lines in sorted(sections[number]) for text in lines]
+            for number in sorted(sections)
         ]
         return [text for block in blocks for text in ["", *block]][1:]
 
     def _add_import(
         self,
         sections: dict[int, list[tuple[tuple[object, ...], list[str]]]],
-        layout: SourceLayout,
+        width: int,
         module: str,
         names: list[str],
         alias: str,
@@ -146,7 +148,7 @@ class Names:
         bare = spelled.lstrip(".")
         statement = f"from {spelled} import "
         lines = [f"{statement}{', '.join(names)}{alias}"]
-        if text_width(lines[0]) > min(layout.width, _IMPORT_WIDTH):
+        if text_width(lines[0]) > width:
             lines = [f"{statement}(", *(f"    {name}{alias}," for name in names), ")"]
         # `from` imports follow plain ones, whose keys start with 0. Those with more leading dots come first.
         order = (1, len(bare) - len(spelled), _natural(bare), bare, _member_order(names[0]))

@@ -7,6 +7,7 @@ import pytest
 
 import rpcfw
 import rpcfw.blocking
+import rpcfw_codegen
 from rpcfw.grpc import Grpc
 from rpcfw.middleware import IdempotencyCache
 
@@ -129,3 +130,22 @@ def test_the_files_of_earlier_releases_are_compared(project, release):
     contract.write_text(contract.read_text().replace("(self, ", "(self, inserted: str, "))
     with pytest.raises(rpcfw.InterfaceError, match=r"now takes \(inserted, .*rpcfw gen"):
         project.load("old_bakery.stubs.contract")
+
+
+def test_a_removed_class_names_the_generator(project):
+    before = "class Size(enum.Enum):\n    SMALL = 1\n" + CONTRACT.format("size: Size = Size.SMALL")
+    with pytest.raises(ImportError, match="rpcfw gen"):
+        stale(project, before.replace("Size", "Cup"), before)
+    with pytest.raises(AttributeError, match="rpcfw gen"):
+        stale(project, before.replace("SMALL", "TINY"), before)
+
+
+def test_a_package_without_that_advice_is_up_to_date(project):
+    stale(project, BEFORE)
+    package = project.root / "stubs/__init__.py"
+    earlier, count = re.subn(r"(?s)try:\n +(.*)except.*raise\n", r"\1", package.read_text())
+    assert count == 1
+    package.write_text(earlier)
+    assert rpcfw_codegen.stale(project.files("contract", "stubs")) == []
+    package.write_text(earlier.replace("OrdersStub", "CartStub"))
+    assert rpcfw_codegen.stale(project.files("contract", "stubs")) != []

@@ -3,6 +3,10 @@
 Made by `rpcfw gen examples.search.contract -o examples/search/stubs`.
 """
 
-from .contract import SearchBlockingStub, SearchSkeleton, SearchStub, is_bad_query
+try:
+    from .contract import SearchBlockingStub, SearchSkeleton, SearchStub, is_bad_query
+except (ImportError, AttributeError, IndexError) as error:
+    error.add_note("Interface changed? Run `rpcfw gen`.")
+    raise
 
 __all__ = ["SearchBlockingStub", "SearchSkeleton", "SearchStub", "is_bad_query"]

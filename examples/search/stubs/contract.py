@@ -11,7 +11,17 @@ from typing import TypeGuard
 
 import rpcfw
 
-from ..contract import BadQuery, Count, Document, Hit, Refined, Refinement, Search, Status, Uploaded
+from ..contract import (
+    BadQuery,
+    Count,
+    Document,
+    Hit,
+    Refined,
+    Refinement,
+    Search,
+    Status,
+    Uploaded,
+)
 
 _SEARCH = rpcfw.spec_of(Search)
 _SEARCH_COUNT = _SEARCH.methods["count"]

@@ -13,6 +13,7 @@ import collections
 import contextlib
 import shutil
 import tempfile
+import traceback
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -96,7 +97,8 @@ class Scenario:
         try:
             return self.new.load("stubs").ShopStub
         except Exception as error:
-            if "rpcfw gen" not in str(error) or self.pair.edit == "append optional parameter":
+            shown = "".join(traceback.format_exception_only(error))
+            if "rpcfw gen" not in shown or self.pair.edit == "append optional parameter":
                 self.outcome.violations["import of the stale stub"] = repr(error)
             return None
 
