@@ -126,7 +126,8 @@ async def test_reload_keeps_open_breakers_and_the_balancers_position():
             await store.set("disabled", True, f"mem://other{number}")
         assert sorted(names) == ["a", "b", "c"]
         services["c"].error = "broken"
-        await spread(stub, 4)
+        for _ in range(3):  # one of these reaches c and is retried, wherever the rotation started
+            await stub.name()
         calls = services["c"].calls
         await store.set("canary", {"percent": 100, "addresses": ["mem://c"]})
         assert set(await spread(stub)) == {"a", "b"}
