@@ -83,6 +83,7 @@ def _has_same_code(file: GeneratedFile) -> bool:
 def _code_of(text: str) -> str:
     """Return a file's text without the details that earlier releases wrote differently, such as wrapped imports."""
     text = _TRY_IMPORTS.sub("", _HEAD_COMMENTS.sub("", text))
+    text = text.replace("\n\n\n", "\n\n")
     return _IMPORT.sub(lambda statement: " ".join(re.findall(r"[\w.]+", statement[0])), text)
 
 

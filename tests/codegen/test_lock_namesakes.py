@@ -6,7 +6,7 @@ import pytest
 
 import rpcfw
 from rpcfw._protocols.protobuf.descriptors import describe
-from rpcfw_codegen import generate_proto, stale, write
+from rpcfw_codegen import CodegenError, generate_proto, stale, write
 
 TYPES = """
 import dataclasses, enum, typing, msgspec, rpcfw
@@ -188,3 +188,21 @@ def test_a_namesake_in_a_union_can_be_renamed(deploy, project, union):
     deployed = deploy(source)
     project.module("b.py", TYPES.format(*"yx").replace("Event", "Row"), head="")
     assert [*deploy(source.replace("b.Event", "b.Row")).values()] == [*deployed.values()]
+
+
+def test_binding_a_variable_does_not_silently_renumber_the_items(project, deploy):
+    rows = "import pydantic\nclass Rows(pydantic.BaseModel, typing.Generic[T]):\n    items: list[T]\n"
+    source = rows + "U = typing.TypeVar('U')\n" + service("shop.A", "f(self) -> Rows[{}]")
+
+    def generate(argument):
+        Path("app.py").write_text(HEAD + source.format(argument))
+        project.forget()
+        write(generate_proto("app", Path("protos")))
+        return LOCK.read_text()
+
+    unbound = generate("U")
+    with pytest.raises(CodegenError, match=r"Rows\[~U\] is now Rows\[int\].*declare Rows\[Any\]"):
+        generate("int")
+    assert generate("typing.Any") == unbound.replace("~U", "Any")
+    LOCK.write_text(unbound.replace("~U", "int"))
+    assert '"repeated int64 items": 2' in generate("int")

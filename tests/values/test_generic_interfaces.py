@@ -1,6 +1,7 @@
 """A type variable is bound wherever it occurs, so values arrive as their class and without a subclass's fields."""
 
 import dataclasses
+import functools
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Generic, NamedTuple, TypeVar
 
@@ -11,6 +12,7 @@ import pytest
 from typing_extensions import TypeAliasType, TypedDict
 
 import rpcfw
+from rpcfw._core.codec import plan_of
 from rpcfw._core.hints.variables import substitute
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
@@ -143,3 +145,30 @@ async def test_a_generic_base_sends_the_declared_class(name):
 def test_a_variable_is_bound_in_a_callback():
     bound = substitute(Callable[[Page[T], T], Awaitable[Page[T]]], {T: User})
     assert bound == Callable[[Page[User], User], Awaitable[Page[User]]]
+
+
+def test_a_union_member_that_was_stored_with_an_unbound_variable_is_read():
+    stored = plan_of(Page[T] | User).encode(Page[T](items=[{"name": "ann"}]))
+    assert b"Page[~T]" in stored
+    assert plan_of(Page[User] | User).decode(stored) == page(User(name="ann"))
+    other = plan_of(Page[int] | User).encode(Page[int](items=[]))
+    with pytest.raises(Exception, match="the union has no member"):
+        plan_of(Page[User] | User).decode(other)
+
+
+def test_a_wrapped_method_of_a_generic_base_causes_no_warning(caplog):
+    class Crud(Generic[T]):
+        async def put(self, page: Page[T]) -> None:
+            pass
+
+    @rpcfw.service("test.Users")
+    class Users(Crud[User]):
+        pass
+
+    class Logged(Users):
+        @functools.wraps(Users.put)
+        async def put(self, page):
+            pass
+
+    rpcfw.serve(Logged())
+    assert caplog.messages == []

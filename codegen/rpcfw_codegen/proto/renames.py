@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from rpcfw._core.hints.variables import is_unbound_name
 from rpcfw._protocols.protobuf.layout import pascal_case, snake_case
 from rpcfw._protocols.protobuf.lock import Lock, class_name
 from rpcfw_codegen.errors import CodegenError
@@ -42,6 +43,7 @@ def follow_rename(stored: Lock, trial: Lock) -> bool:
                     f"cannot tell whether {new} replaces {' or '.join(best)}; rename one at a time, or remove "
                     f'the names that it does not replace from "{place}" under "uses" in {stored.path}'
                 )
+            _check_binding(stored, trial, place, best[0], new)
             _rename(stored, trial, best[0], new)
             stored.uses[place] = stored.uses[place] - {best[0]} | {new}
             return True
@@ -60,6 +62,16 @@ def check_responses(stored: Lock, trial: Lock, places: Iterable[str]) -> None:
                         f"the {place} changed from {old} to {new}, which has different field numbers; add a new "
                         f'method, or remove "{place}" under "uses" in {stored.path} to break existing callers'
                     )
+
+
+def _check_binding(stored: Lock, trial: Lock, place: str, old: str, new: str) -> None:
+    """Raise CodegenError if binding a type variable renumbers a field, which deployed peers would read as empty."""
+    if is_unbound_name(old, new) and _numbers(stored, old).keys() - {*trial.current_entries.get(new, ())}:
+        raise CodegenError(
+            f"{old} is now {new}, so deployed gRPC peers would lose its items; to keep them working, declare "
+            f"{new.partition('[')[0]}[Any] in {place}; if you upgrade all of them together, replace {old} with {new} "
+            f"in {stored.path}"
+        )
 
 
 def _numbers(lock: Lock, name: str) -> dict[str, int]:

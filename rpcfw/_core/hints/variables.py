@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections.abc
 import functools
+import re
 import sys
 import types
 import typing
@@ -57,6 +58,16 @@ def has_generic_model(hint: Any) -> bool:
     """
     parts = hint if isinstance(hint, list) else get_args(hint)  # a list has the parameters of a Callable
     return bool(_model_parameters(hint)) or any(map(has_generic_model, parts))
+
+
+def is_unbound_name(name: str, bound: str) -> bool:
+    """Return whether `name` is a form of the class name `bound` with a variable, as `Page[~T]` is of `Page[User]`.
+
+    rpcfw 0.5.0 left such variables unbound, so these names occur in its messages, logs and lock files.
+    """
+    origin, _, arguments = name.partition("[")
+    has_variable = not arguments or re.search(r"[~+-]\w|\b([A-Z]|TypeVar)\b", arguments) is not None
+    return has_variable and bound.startswith(f"{origin}[")
 
 
 def _model_parameters(hint: Any) -> tuple[Any, ...]:

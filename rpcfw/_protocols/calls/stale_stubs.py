@@ -30,7 +30,8 @@ def reconcile(stub: type, *, is_async: bool) -> None:
         written = list(signature_of(function).parameters.values())[1:]
         problem = _parameter_problem(written, method)
         # A blocking method looks the same for both kinds of result, but its module also has the asynchronous one.
-        if is_async and inspect.iscoroutinefunction(function) == method.kind.streams_out:
+        was_stream = not inspect.iscoroutinefunction(function)
+        if is_async and was_stream != method.kind.streams_out:
             problem = "now returns a stream" if method.kind.streams_out else "no longer returns a stream"
         if problem:
             raise InterfaceError(_outdated(stub, method, problem))

@@ -39,6 +39,7 @@ from rpcfw._core.codec.receive.schema_walker import Aliases, needs_aliases
 from rpcfw._core.codec.receive.targets import DataDialect, Placeholder, converter_of
 from rpcfw._core.custom_types import ArrayType, MessageType
 from rpcfw._core.custom_types.message_json import read_message
+from rpcfw._core.hints.variables import is_unbound_name
 from rpcfw._core.tree import (
     Anything,
     Choice,
@@ -224,6 +225,14 @@ float as ``Decimal("2")``, so this dialect turns it into text first. The dialect
 """
 
 
+def _bound_member(name: object, members: Iterable[str]) -> str:
+    """Return the one member that a name such as `Page[~T]` stands for. Raises PlacedError for any other name."""
+    found = [member for member in members if is_unbound_name(str(name), member)]
+    if len(found) != 1:
+        raise PlacedError(f"the union has no member {shown(name)}; expected {' or '.join(members)}")
+    return found[0]
+
+
 @dataclasses.dataclass(frozen=True)
 class _NamedMembers(Walker):
     """Replaces the data of each untagged union with a value of the member that the sender has named."""
@@ -253,7 +262,7 @@ class _NamedMembers(Walker):
                 return prepare(data)
             name, content = named
             if name not in readers:
-                raise PlacedError(f"the union has no member {shown(name)}; expected {' or '.join(readers)}")
+                name = _bound_member(name, readers)
             return readers[name](content)
 
         return read

@@ -95,7 +95,16 @@ class Definition:
                     raise InterfaceError(problem) from None
                 get_logger("rpcfw").warning("%s", problem)
             return Any
-        return substitute(hint, class_bindings(implementation).get(self.owner, {}))
+        return substitute(hint, class_bindings(implementation).get(self._annotating_class(), {}))
+
+    def _annotating_class(self) -> type:
+        """Return the class whose type variables the annotations use. A subclass may only wrap a base's function."""
+        inner = inspect.unwrap(self.function)
+        for cls in reversed(self.owner.__mro__):
+            candidate = vars(cls).get(inner.__name__)
+            if isinstance(candidate, FunctionType) and inspect.unwrap(candidate) is inner:
+                return cls
+        return self.owner
 
 
 def is_abstract(owner: type, attribute: str) -> bool:

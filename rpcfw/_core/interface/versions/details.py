@@ -13,7 +13,7 @@ from rpcfw._core.interface.rules import CONVERSIONS, ENCODINGS, Rule
 from rpcfw._core.interface.versions.drift import Drift
 
 _PERMISSIONS: Final = ("also", "coerce_numbers_to_str", "extra_fields", "skip_validation", "unknown_values")
-"""The rules that make a receiver accept more values."""
+"""The rules that make a receiver accept more values. See `interface.rules` for their meanings."""
 _UNCERTAIN: Final = (*CONVERSIONS, "forbid_extra", "function", "secret")
 """The rules whose effect on existing callers a schema cannot show."""
 _EXACT: Final = (*ENCODINGS, "content")
