@@ -24,7 +24,7 @@ from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.peer import version_in
 from rpcfw._client.replicated import ReplicatedCaller
 from rpcfw._client.rules import ClientView, RuleProvider, subscribe
-from rpcfw._client.url_options import client_endpoint
+from rpcfw._client.url_options import check_static_url, client_endpoint
 from rpcfw._client.waiting_channel import MAX_BACKOFF_S, SoleChannel, WaitingChannel
 from rpcfw._core.call import Call, Handler, Middleware, attach_rules, chain, check_timeout
 from rpcfw._core.checks.arguments import (
@@ -370,6 +370,7 @@ class Client:
             )
         if urls:
             self._own_registry = open_registry(self._extract_keepalive_options(urls[0]))
+            check_static_url(urls[0])
             return self._own_registry
         if not source:
             raise ValueError(

@@ -7,8 +7,9 @@ URLs work in released programs, so they cause a warning rather than an error.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from urllib.parse import parse_qsl, urlencode
 
-from rpcfw._core.endpoint import Endpoint, with_protocol
+from rpcfw._core.endpoint import Endpoint, plain_url, with_protocol
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._protocols.calls import keepalive
 
@@ -28,13 +29,23 @@ def client_endpoint(url: str | Endpoint) -> Endpoint:
     return endpoint
 
 
+def check_static_url(url: str) -> None:
+    """Report the options without effect in a valid ``static://`` URL. They are the same for all its addresses."""
+    location, _, query = plain_url(url).partition("?")
+    if location.startswith("static://"):
+        address = location.removeprefix("static://").partition(",")[0].strip()
+        options = dict(parse_qsl(query))
+        scheme = options.pop("scheme", "tcp")
+        client_endpoint(f"{scheme}://{address}?{urlencode(options)}")
+
+
 def _ignored_options(endpoint: Endpoint) -> Iterator[tuple[str, str]]:
     """Yield each option that would have no effect on an endpoint, with the way to get that effect."""
     yield "timeout_s", "pass timeout_s to connect()"
     yield "scheme", "start the URL with that scheme"
     if secure := _SECURE_SCHEMES.get(endpoint.scheme):
         for name in ("ca", "cert"):
-            yield name, f"use {secure}:// to encrypt the connection"
+            yield name, f"use the scheme {secure} to encrypt the connection"
     if not endpoint.is_grpc:
         yield "compression", "use ConnectionOptions(compression=True)"
         for name in ("authority", *keepalive.OPTIONS):

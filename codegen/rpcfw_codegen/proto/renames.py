@@ -55,6 +55,7 @@ def check_responses(stored: Lock, trial: Lock, places: Iterable[str]) -> None:
     for place in (place for place in places if place.endswith(" response")):
         for old in stored.uses.get(place, ()):
             for new in trial.current_uses.get(place, set()) - {old}:
+                _check_binding(stored, trial, place, old, new)
                 before, after = _numbers(stored, old).items(), _numbers(trial, new).items()
                 # The classes conflict if one field has two numbers, or if one number belongs to two fields.
                 if any((was == now) != (number == other) for was, number in before for now, other in after):
@@ -66,11 +67,15 @@ def check_responses(stored: Lock, trial: Lock, places: Iterable[str]) -> None:
 
 def _check_binding(stored: Lock, trial: Lock, place: str, old: str, new: str) -> None:
     """Raise CodegenError if binding a type variable renumbers a field, which deployed peers would read as empty."""
-    if is_unbound_name(old, new) and _numbers(stored, old).keys() - {*trial.current_entries.get(new, ())}:
+    if not is_unbound_name(old, new):
+        return
+    # A nested container has its own message, such as `Page[~T].items[]`.
+    suffixes = [key.removeprefix(old) for key in stored.table if f"{key}.".startswith(f"{old}.")]
+    if any(stored.table[old + each].keys() - trial.current_entries.get(new + each, ()) for each in suffixes):
+        way_out = f'remove "{place}" under "uses"' if new in stored.table else f"replace {old} with {new}"
         raise CodegenError(
-            f"{old} is now {new}, so deployed gRPC peers would lose its items; to keep them working, declare "
-            f"{new.partition('[')[0]}[Any] in {place}; if you upgrade all of them together, replace {old} with {new} "
-            f"in {stored.path}"
+            f"{old} is now {new}, so deployed gRPC peers would lose its items; to keep them working, use Any for "
+            f"the variable in {place}; if you upgrade all of them together, {way_out} in {stored.path}"
         )
 
 
