@@ -123,7 +123,8 @@ async def connecting(endpoint: Endpoint, timeout_s: float) -> AsyncIterator[None
         late = TimeoutError(f"timed out after {timeout_s:g} s")
         raise unreachable(endpoint, late, _CONNECT_CHECKS[errno.ETIMEDOUT]) from error
     except (OSError, UnicodeError) as error:
-        raise unreachable(endpoint, error) from error
+        # The frames inside asyncio would only bury the message.
+        raise unreachable(endpoint, error) from error.with_traceback(None)
 
 
 def _reason(error: BaseException) -> str:

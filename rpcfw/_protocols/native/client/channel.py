@@ -130,6 +130,10 @@ class Channel(Pool, RetryableHandler):
                         raise
                     earlier_failure = error.message
         except RpcError as error:
+            if isinstance(error.__cause__, OSError):
+                error.__traceback__ = (
+                    None  # the message has the address and the fix, and our frames add nothing
+                )
             if recover is None:
                 raise
             again = recover(call, began, error)
