@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Iterator
 
 import pytest
 
 import rpcfw
 from rpcfw._cli.serve.log import LineFormatter
+from rpcfw._server.watchdog import Watchdog
 
 THRESHOLD_S = 0.05
 
@@ -73,3 +75,16 @@ async def test_a_handler_that_blocks_a_thread_of_its_own_is_not_reported(reporte
         blocked: bool = await client.stub(Sleeper).block_in_a_thread()  # type: ignore[misc]  # a plain def; the stub is async
     assert not blocked
     assert not reported.messages
+
+
+async def test_waiting_for_a_thread_to_start_is_not_reported(caplog) -> None:
+    class SlowToStart(threading.Thread):
+        def _bootstrap(self):
+            time.sleep(THRESHOLD_S * 6)
+            super()._bootstrap()
+
+    watchdog = Watchdog(THRESHOLD_S, {})
+    watchdog.start()
+    SlowToStart().start()
+    watchdog.stop()
+    assert not [record for record in caplog.records if "_started.wait" in record.stack_info]
