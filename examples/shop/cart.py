@@ -47,7 +47,7 @@ def customer() -> str:
 
 @contextlib.asynccontextmanager
 async def create() -> AsyncIterator[rpcfw.Server]:
-    """What ``rpcfw run examples.shop.cart:create`` serves. Its client is open as long as the server."""
+    """Create the server for ``rpcfw run examples.shop.cart:create``, and close its client afterwards."""
     settings = ServiceSettings.from_environment()
     async with connect(settings) as client:
         orders = Orders(settings.folder / "cart.db")

@@ -159,9 +159,9 @@ class Cart(Protocol):
 @rpcfw.service("shop.Payment", version="1.0")
 @requires("customer")
 class Payment(Protocol):
-    """Takes money."""
+    """Charges customers for their orders."""
 
     @rpcfw.method(idempotent=True, raises=[CardDeclined])
     async def charge(self, order_id: str, total_cents: Cents, card: ShortText) -> Receipt:
-        """Take the money for an order, once: the order's id is the idempotency key."""
+        """Charge for an order. Repeated calls with the same order ID charge only once."""
         ...

@@ -37,7 +37,7 @@ class ServiceSettings:
 
 
 def serve(name: str, service: object, settings: ServiceSettings) -> rpcfw.Server:
-    """A server of the shop, with login, access log and traces."""
+    """Create a server with authentication, an access log and tracing."""
     handler = logging.StreamHandler()
     handler.setFormatter(JsonFormatter())
     logging.basicConfig(level=logging.INFO, handlers=[handler])
@@ -50,5 +50,5 @@ def serve(name: str, service: object, settings: ServiceSettings) -> rpcfw.Server
 
 
 def connect(settings: ServiceSettings) -> rpcfw.Client:
-    """A client for all services of the shop. Its calls carry the token of the user being served."""
+    """Create a client for all services. Its calls carry the current user's token."""
     return rpcfw.connect(settings.registry, middleware=[Propagate(*HANDED_ON)], observers=[Tracing()])

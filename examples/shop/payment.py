@@ -36,11 +36,11 @@ class PaymentService(Payment):
             ):
                 return Receipt(order_id, charged_cents)
             if card == DECLINED_CARD:
-                raise CardDeclined("there is no money on it")
+                raise CardDeclined("insufficient funds")
             charge = [order_id, rpcfw.current_call().principal.name, total_cents]
             database.execute("INSERT OR IGNORE INTO charges VALUES (?, ?, ?)", charge)
         if card == LOST_REPLY_CARD:
-            raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "the bank does not answer")
+            raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "the bank did not respond")
         return Receipt(order_id, total_cents)
 
 

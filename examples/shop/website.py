@@ -60,7 +60,7 @@ def services(
     request: Request,
     login: Annotated[HTTPAuthorizationCredentials | None, Depends(HTTPBearer(auto_error=False))],
 ) -> Services:
-    """The services for one request. Whether the token is valid is for them to say."""
+    """Return the stubs for one request. The services verify the token."""
     client: rpcfw.Client = request.app.state.client
     metadata = {"request-id": request.state.request_id}
     if login is not None:
@@ -118,7 +118,7 @@ async def place_order(shop: Shop) -> Order:
 
 @router.post("/orders/{order_id}/payment")
 async def pay(shop: Shop, order_id: str, card: Annotated[ShortText, Body(embed=True)]) -> Receipt:
-    """Pay an order. Sent again, it takes no more money."""
+    """Pay for an order. Repeating the request does not charge the customer again."""
     return await shop.cart.pay(order_id, card)
 
 
@@ -137,7 +137,7 @@ async def answer_declared(request: Request, error: rpcfw.ServiceError) -> Respon
 
 
 async def answer_undeclared(request: Request, error: rpcfw.RpcError) -> Response:
-    """Any other error: only its code, since the text may name internals."""
+    """Return only the code of any other error, because its message may reveal internal details."""
     return JSONResponse({"error": error.code.name}, STATUS_OF_CODE.get(error.code, 500))
 
 
