@@ -79,6 +79,19 @@ def filled(page: str, results: Results) -> str:
     return _MARKED.sub(replacement, page)
 
 
+def with_section(page: str, name: str, table: Table) -> str:
+    """Return a page with a separate benchmark's table between its markers.
+
+    The name must contain a colon, which hides the markers from `filled`.
+    """
+    start = f"<!-- {name} -->"
+    end = f"<!-- end of {name} -->"
+    before, rest = page.split(start)
+    _, after = rest.split(end)
+    _, _, text = table.markdown().partition("\n\n")  # without the heading
+    return f"{before}{start}\n\n{text}\n\n{end}{after}"
+
+
 def all_figures(results: Results) -> str:
     """Return a Markdown page with every table of a run."""
     tables = whole(results, markdown=True, judged=False).partition("\n\n")[2].strip()

@@ -23,7 +23,7 @@ SHARES = ROOT / "docs/images/balancing-shares.svg"
 LATENCIES = ROOT / "docs/images/balancing-latencies.svg"
 
 GOOD, BAD, GREY = "#3f7fd0", "#d9730d", "#768390"
-_FONT = "system-ui, -apple-system, Segoe UI, Helvetica, Arial, DejaVu Sans, sans-serif"
+FONT = "system-ui, -apple-system, Segoe UI, Helvetica, Arial, DejaVu Sans, sans-serif"
 _WIDTH, _LEFT, _RIGHT, _TOP, _ROW, _BOTTOM = 760, 160, 160, 74, 30, 46
 
 
@@ -122,7 +122,7 @@ def _drawing(title: str, legend: Legend, axis: Axis, rows: Sequence[Row]) -> str
     said = "; ".join(f"{name} {numbers}" for name, numbers, _ in rows)
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {height}" role="img" '
-        f'aria-labelledby="title desc" font-family="{_FONT}">',
+        f'aria-labelledby="title desc" font-family="{FONT}">',
         f'  <title id="title">{title}</title>',
         f'  <desc id="desc">{legend.numbers}: {said}.</desc>',
         f"  <style>text {{ fill: {GREY}; font-size: 14px }} .title {{ font-size: 16px; font-weight: 600 }} "

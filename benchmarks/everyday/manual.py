@@ -8,6 +8,7 @@ from statistics import median
 
 from benchmarks.everyday import report
 from benchmarks.everyday.cases import Row, Section
+from benchmarks.page import with_section
 from benchmarks.results import Series
 from benchmarks.tables import Table, times
 
@@ -18,13 +19,7 @@ def write(series: Mapping[Row, Series], page: Path) -> None:
     """Replace the text between the markers of each section with the table of a complete run."""
     text = page.read_text(encoding="utf-8")
     for section in (Section.FEATURES, Section.TOGETHER):
-        # The colon hides these markers from `benchmarks.page`, which replaces the page's other tables.
-        start = f"<!-- everyday: {section} -->"
-        end = f"<!-- end of everyday: {section} -->"
-        before, rest = text.split(start)
-        _, after = rest.split(end)
-        _, _, table = _table(series, section).markdown().partition("\n\n")  # without the heading
-        text = f"{before}{start}\n\n{table}\n\n{end}{after}"
+        text = with_section(text, f"everyday: {section}", _table(series, section))
     page.write_text(text, encoding="utf-8")
 
 

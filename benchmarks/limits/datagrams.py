@@ -13,7 +13,7 @@ from benchmarks.drive import WARM_UP_S, Meter
 from benchmarks.subject import Sample, Subject, Task, Workload
 
 BURST = 64
-_BYTES = 60
+DATAGRAM_BYTES = 60
 """A header, the name of a method and a number."""
 _PATIENCE_S = 0.05
 
@@ -24,7 +24,7 @@ class Datagrams(Subject):
     name = "raw uvloop, datagrams"
     packages = ("uvloop",)
     workloads = frozenset({Workload.ONEWAY})
-    setting = f"{_BYTES} bytes each, {BURST} at a time, then one datagram back"
+    setting = f"{DATAGRAM_BYTES} bytes each, {BURST} at a time, then one datagram back"
 
     def serve(self, ready: Callable[[str], None]) -> None:
         uvloop.run(_serve(ready))
@@ -73,7 +73,7 @@ async def _measure(port: int, seconds: float) -> Sample:
 
 async def _bursts(transport: asyncio.DatagramTransport, client: _Client, seconds: float) -> Sample:
     loop = asyncio.get_running_loop()
-    one, last = bytes(_BYTES), b"\1" + bytes(_BYTES - 1)
+    one, last = bytes(DATAGRAM_BYTES), b"\1" + bytes(DATAGRAM_BYTES - 1)
     count, meter = 0, Meter()
     while meter.elapsed_s < seconds:
         client.confirmed = loop.create_future()

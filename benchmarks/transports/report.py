@@ -1,0 +1,118 @@
+"""Summarizes the rounds of each transport as a row of the table."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from statistics import median
+
+from benchmarks import machine
+from benchmarks.results import Round
+from benchmarks.tables import Table, number, times
+from benchmarks.transports.pacing import IN_FLIGHT
+from benchmarks.transports.subjects import Case
+
+_TITLE = f"Transports, with {IN_FLIGHT} calls in flight (latency: one call; CPU time: per call)"
+_HEADER = (
+    "Transport",
+    "Calls per second",
+    "Latency",
+    "Server CPU",
+    "Client CPU",
+    "Rate vs. bare echo",
+    "Range",
+)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Ratio:
+    """A ratio that is computed within each round."""
+
+    median: float
+    lowest: float
+    highest: float
+
+    @classmethod
+    def of(cls, ratios: Sequence[float]) -> Ratio:
+        """Summarize the ratios of all rounds."""
+        return cls(median(ratios), min(ratios), max(ratios))
+
+    @property
+    def range(self) -> str:
+        """The lowest and the highest ratio, as text."""
+        return f"{times(self.lowest)} to {times(self.highest)}"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Row:
+    """The medians of one transport. A figure that was not measured is None."""
+
+    title: str
+    calls_per_s: float
+    latency_us: float | None
+    server_cpu_us: float | None
+    client_cpu_us: float | None
+    rate_to_bare: Ratio
+    server_cpu_to_reply: Ratio | None
+    rounds: Mapping[Case, Sequence[Round]]
+
+
+def summarize(title: str, rounds: Mapping[Case, Sequence[Round]]) -> Row:
+    """Return the row for the rounds of a transport."""
+    ours = rounds[Case.RPCFW]
+    with_bare = zip(ours, rounds[Case.BARE], strict=True)
+    return Row(
+        title=title,
+        calls_per_s=median(each.per_s for each in ours),
+        latency_us=_median(each.p50 for each in rounds.get(Case.LATENCY, ())),
+        server_cpu_us=_median(each.server_cpu_us for each in ours),
+        client_cpu_us=_median(each.client_cpu_us for each in ours),
+        rate_to_bare=Ratio.of([each.per_s / bare.per_s for each, bare in with_bare]),
+        server_cpu_to_reply=_cpu_ratio(ours, rounds.get(Case.REPLY, ())),
+        rounds=rounds,
+    )
+
+
+def _median(values: Iterable[float | None]) -> float | None:
+    measured = [value for value in values if value]
+    return median(measured) if measured else None
+
+
+def _cpu_ratio(one_way: Sequence[Round], replies: Sequence[Round]) -> Ratio | None:
+    pairs = zip(one_way, replies, strict=False)
+    ratios = [each.server_cpu_us / reply.server_cpu_us for each, reply in pairs if reply.server_cpu_us]
+    return Ratio.of(ratios) if ratios else None
+
+
+def microseconds(value: float | None) -> str:
+    """Format a duration, or a dash if it was not measured."""
+    return "-" if value is None else f"{number(value)} µs"
+
+
+def table(rows: Collection[Row]) -> Table:
+    """Return the table of a run."""
+    cells = [
+        [
+            row.title,
+            number(row.calls_per_s),
+            microseconds(row.latency_us),
+            microseconds(row.server_cpu_us),
+            microseconds(row.client_cpu_us),
+            times(row.rate_to_bare.median),
+            row.rate_to_bare.range,
+        ]
+        for row in rows
+    ]
+    return Table(_TITLE, _HEADER, cells)
+
+
+def notes(rows: Collection[Row]) -> str:
+    """Return the list below the table: the cost of one-way calls, and the machine."""
+    lines = [
+        f"- {row.title}: {times(ratio.median)} the server's CPU time for a call with a reply over TCP ({ratio.range})."
+        for row in rows
+        if (ratio := row.server_cpu_to_reply)
+    ]
+    hardware = "{cpu}, {cores} cores, {python}".format_map(machine.described())
+    lines.append(f"- Measured on {hardware}, rpcfw {machine.versions()['rpcfw']}.")
+    return "\n".join(lines)
