@@ -1,9 +1,10 @@
-# Commands for contributors. They need make and Python 3.11 or later. `make help` lists them.
+# Commands for contributors. They need make and Python 3.11 or later. `make help` lists them, grouped by "##@".
 # Keep each recipe to one line that works with GNU make 3.81 and /bin/sh, and put logic in a script in .ci/.
 
 PYTHON ?= python3
 PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 TESTERS ?= 2
+NODES ?= 3
 
 BIN := .venv/bin
 PARALLEL = -n $(TESTERS) --dist worksteal
@@ -16,11 +17,23 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 .NOTPARALLEL:
 .PHONY: help demo shop documents conduit test test-slow test-integration test-long test-stalled test-windows test-lowest test-newest test-all-pythons pythons servers check docs build clean
 
-help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-
+##@ Start here
 demo: env-http ## search servers are stopped, restarted and killed while every call succeeds (ARGS=--stay keeps the console up)
 	@$(BIN)/python -m examples.search.demo $(ARGS)
+bench-transports: env-bench-transports ## compare TCP, Unix sockets, TLS, HTTP, gRPC and UDP in about a minute (ARGS=--help lists the options)
+	@$(BIN)/python -m benchmarks.transports $(ARGS)
+test: env-test ## the fast tests, in TESTERS=2 processes (ARGS='-k breaker' selects tests)
+	@$(PYTEST) -m 'not (scenarios or slow or long or integration)' $(ARGS)
+docs: env-docs ## the manual as a site in build/site (ARGS=serve shows it in a browser)
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs $(or $(ARGS),build) --strict
+help: ## list the targets
+	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } /^[a-z-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
+##@ More demos
+demo-consensus: env-test ## a replicated store (NODES=3) whose leader is killed and partitioned
+	@$(BIN)/python -m examples.consensus.demo --nodes $(NODES) $(ARGS)
+demo-transactions: env-test ## the shop in each transaction scheme, with killed servers and a lost reply
+	@$(BIN)/python -m examples.transactions.demo $(ARGS)
 shop: env-shop ## a shop with three services and a web application (ARGS=--stay keeps it running)
 	@$(BIN)/python -m examples.shop $(ARGS)
 documents: env-documents ## a document store with SQLAlchemy and a model (ARGS='--database URL' selects PostgreSQL)
@@ -28,8 +41,7 @@ documents: env-documents ## a document store with SQLAlchemy and a model (ARGS='
 conduit: env-conduit ## serve the RealWorld API over REST, gRPC and the native protocol (ARGS go to `rpcfw run`)
 	@$(BIN)/rpcfw run examples.conduit.server:create $(or $(ARGS),--listen 127.0.0.1:7000)
 
-test: env-test ## the fast tests, in TESTERS=2 processes (ARGS='-k breaker' selects tests)
-	@$(PYTEST) -m 'not (scenarios or slow or long or integration)' $(ARGS)
+##@ More tests
 test-slow: env-test ## tests that take seconds: failure scenarios, processes, the command line, the manual
 	@$(PYTEST) -m '(scenarios or slow) and not long and not integration' $(ARGS)
 test-integration: servers env-integration ## tests that need real servers, other programs or the type checkers
@@ -51,6 +63,7 @@ pythons: ## show the interpreters that test-all-pythons uses
 servers: ## install the programs that test-integration needs (Debian packages only as root)
 	@$(PYTHON) .ci/programs.py tests
 
+##@ Checks and packaging
 check: check-style check-format check-mypy check-pyright check-layers check-generated ## style, types, layers and generated code
 check-style: env-check
 	$(BIN)/ruff check --quiet --output-format concise .
@@ -65,8 +78,6 @@ check-layers: env-check
 check-generated: env-check
 	$(BIN)/rpcfw gen examples.search.contract -o examples/search/stubs --check
 
-docs: env-docs ## the manual as a site in build/site (ARGS=serve shows it in a browser)
-	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs $(or $(ARGS),build) --strict
 build: env-check ## the sdist, a wheel with the compiled core and a pure-Python wheel, in dist/
 	@$(BIN)/python .ci/distributions.py
 clean: ## remove the virtual environments and generated files

@@ -2,7 +2,7 @@
 
 As root on Debian, the script installs the missing system programs. Otherwise it names them and fails. Packages from
 npm, PyPI and conda-forge, and gRPC's interop tests, do not need root. They are installed in `TOOLS`, where
-tests/tools.py finds them.
+tests/tools.py finds them. If ``NO_SYSTEM_PACKAGES`` is set, no system package is installed, even as root.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ TOOLS = Path(__file__).resolve().parents[1] / ".venv-tools"
 
 def apt_install(packages: list[str]) -> None:
     """Install Debian packages without starting their services, or exit with instructions."""
-    if os.getuid() != 0 or not shutil.which("apt-get"):
+    if os.environ.get("NO_SYSTEM_PACKAGES") or os.getuid() != 0 or not shutil.which("apt-get"):
         sys.exit(
             f"Required packages are missing. On Debian, run as root: apt-get install {' '.join(packages)}"
         )

@@ -6,7 +6,6 @@ JOBS ?= 2
 KILLS ?= 50
 MINUTES ?= 10
 FAILOVERS ?= 100
-NODES ?= 3
 RESULTS ?= benchmarks/results/$(if $(QUICK),quick,latest).json
 BENCH_ENV = .venv-$(shell $(PYTHON) -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 PUBLISH = $(if $(QUICK)$(ARGS)$(filter-out benchmarks/results/latest.json,$(RESULTS)),,--publish)
@@ -15,6 +14,7 @@ RUN = $(BIN)/python -m
 SIM = $(RUN) rpcfw sim run --jobs $(JOBS)
 SCHEME_COUNT = $(if $(SCHEME),1,$$($(BIN)/python -c 'from examples.transactions.shop.servers import SHOPS; print(len(SHOPS))'))
 
+##@ Fuzzers
 fuzz: env-test ## N=100000 mutated frames through the server's parser
 	@$(BIN)/python tests/fuzz/frames.py --frames $(N) $(ARGS)
 fuzz-core: env-test ## N=100000 mutated frames through the compiled core, with sanitizers and a leak check (needs gcc)
@@ -24,6 +24,7 @@ fuzz-http: env-test ## N=100000 mutated HTTP requests through the compiled and t
 fuzz-protobuf: env-test ## N=100000 generated and mutated messages through the compiled protobuf codec, in the same way
 	@.ci/fuzz-core.sh tests.fuzz.protobuf --messages $(N) $(ARGS)
 
+##@ Simulations
 sim: env-test ## calls on a simulated network with faults (SEEDS=1000, JOBS=2)
 	@$(SIM) tests/sim/contract.py:scenario --seeds $(SEEDS)
 sim-cluster: env-test ## a simulated cluster with crashes, partitions, pauses and clock drift (SEEDS)
@@ -44,6 +45,7 @@ sim-transactions: env-test ## the shop with faults, with SEEDS seeds for each tr
 sim-day: env-test ## check that memory does not grow in 24 simulated hours of calls and faults
 	@$(RUN) tests.sim.day
 
+##@ Faults in real processes
 faults-cluster: env-test ## restart (ROUNDS=20), kill (KILLS=50) and stop real servers under load
 	@$(RUN) tests.faults.cluster --rounds $(or $(ROUNDS),20) --kills $(KILLS) $(ARGS)
 faults-registries: servers env-test ## kill and restart registries under load (ROUNDS=3)
@@ -65,13 +67,10 @@ elections: env-test ## kill a Raft leader (KILLS=50) and measure the time until 
 soak: env-test ## check that memory does not grow in real processes under load (MINUTES=10)
 	@$(RUN) tests.faults.soak --minutes $(MINUTES)
 
-demo-consensus: env-test ## a replicated store (NODES=3) whose leader is killed and partitioned
-	@$(RUN) examples.consensus.demo --nodes $(NODES) $(ARGS)
-demo-transactions: env-test ## the shop in each transaction scheme, with killed servers and a lost reply
-	@$(RUN) examples.transactions.demo $(ARGS)
-
-bench: bench-programs bench-env ## compare rpcfw with other frameworks in 25 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json; Django-Bolt requires PYTHON=python3.12 or later)
-	@$(BENCH_ENV)/bin/python -m benchmarks --json $(RESULTS) $(PUBLISH) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
+##@ More benchmarks
+bench bench-transports: export NO_SYSTEM_PACKAGES = 1
+bench: bench-env ## compare rpcfw with other frameworks in 25 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json; TARGETS=1 adds the performance targets; Django-Bolt requires PYTHON=python3.12 or later)
+	@$(BENCH_ENV)/bin/python -m benchmarks --json $(RESULTS) $(PUBLISH) $(if $(TARGETS),--targets) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
 bench-everyday: env-bench ## server CPU time for lists of rows, a large request, startup and common features, against FastAPI and grpcio (QUICK=1; ARGS=--features or ARGS='--protocol json --kind orm --size 1000' selects rows)
 	@$(RUN) benchmarks.everyday $(if $(QUICK),--quick) $(ARGS)
 bench-consensus: env-test env-bench ## replicated writes per second with rpcfw.raft and with PySyncObj
@@ -82,5 +81,5 @@ bench-transactions: env-test ## the cost of each transaction scheme
 	@$(RUN) examples.transactions.demo --bench --seconds 5 $(ARGS)
 bench-env: # an environment for each version of Python, so that PYTHON applies even if .venv exists
 	@$(PYTHON) .ci/environment.py bench $(BENCH_ENV)
-bench-programs: # optional: the report names the missing programs
-	-@$(PYTHON) .ci/programs.py benchmark
+bench-programs: ## install gcc and nats-server, without which `make bench` omits their rows (Debian, as root)
+	@$(PYTHON) .ci/programs.py benchmark

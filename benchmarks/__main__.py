@@ -3,7 +3,7 @@ ratios.
 
     python -m benchmarks [--quick] [--only get_order,echo] [--subjects rpcfw,grpc.aio] [--json FILE] [--compare OLD]
 
-`make bench` installs what it needs and runs it. It takes about 15 minutes on two cores, and much less with --quick.
+`make bench` installs the Python packages and runs it. It takes about 25 minutes on two cores, and less with --quick.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ def _arguments() -> argparse.Namespace:
     )
     parser.add_argument("--results", type=Path, metavar="NEW.json", help="measure nothing; compare this file")
     parser.add_argument("--publish", action="store_true", help="write the manual's tables and charts")
+    parser.add_argument("--targets", action="store_true", help="also print the table of performance targets")
     parser.add_argument("--list", action="store_true", help="the subjects and workloads")
     arguments = parser.parse_args()
     arguments.only = _workloads(parser, arguments.only)
@@ -165,9 +166,10 @@ def main() -> int:
     except KeyboardInterrupt:
         print("interrupted; all processes are ended", file=sys.stderr)
         return 130
-    print(report.whole(results))
+    print(report.whole(results, judged=arguments.targets))
     judged = criteria(results)
-    print(f"\n{report.verdict(judged, quick=arguments.quick)}")
+    if arguments.targets:
+        print(f"\n{report.verdict(judged, quick=arguments.quick)}")
     if arguments.json:
         found = [{**dataclasses.asdict(criterion), "met": criterion.met} for criterion in judged]
         save(results, arguments.json, {"acceptance": found})

@@ -42,7 +42,7 @@ def broker() -> Iterator[tuple[int, int]]:
     path = os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"))
     program = shutil.which("nats-server", path=path)
     if program is None:
-        raise RuntimeError("nats-server is not installed; `make bench` installs it")
+        raise RuntimeError("nats-server is not installed; `make bench-programs` installs it")
     with tempfile.TemporaryDirectory() as folder:
         configuration = Path(folder, "nats.conf")
         configuration.write_text(CONFIGURATION)
