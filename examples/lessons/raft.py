@@ -108,7 +108,8 @@ async def main(folder: str) -> None:
 
 
 if __name__ == "__main__":
-    # rpcfw would warn about the member that stops on purpose.
+    # rpcfw would warn about the member that stops on purpose, and about slow elections.
     logging.getLogger("rpcfw").setLevel(logging.ERROR)
+    logging.getLogger("rpcfw_raft").setLevel(logging.ERROR)
     with tempfile.TemporaryDirectory() as folder:
         asyncio.run(main(folder))
