@@ -1,0 +1,135 @@
+import asyncio
+import itertools
+import json
+from types import SimpleNamespace
+from xml.etree import ElementTree
+
+import pytest
+
+from benchmarks import page
+from benchmarks.processes import SubjectFailed
+from benchmarks.subject import Sample
+from benchmarks.transports import __main__ as command
+from benchmarks.transports import pacing
+from benchmarks.transports.subjects import SUBJECTS, Case
+from tests.benchmarks.results import made_up
+
+SAMPLES = {
+    Case.RPCFW: Sample(1000, 1.0, [999.0], client_cpu_s=0.003, server_cpu_s=0.002),
+    Case.BARE: Sample(4000, 1.0),
+    Case.LATENCY: Sample(3, 1.0, [50.0, 50.0, 50.0]),
+    Case.REPLY: Sample(1000, 1.0, server_cpu_s=0.004),
+}
+
+
+@pytest.fixture
+def turns(monkeypatch, tmp_path):
+    """Replace the processes and the output files, and return the list of measurements."""
+    measured = []
+
+    class Running(command.RunningSubject):
+        def __init__(self, entry, *_):
+            self.entry = entry
+
+        def described(self):
+            pass
+
+        def close(self):
+            pass
+
+        def measure(self, task):
+            measured.append((self.entry.name, task.case))
+            return SAMPLES[task.case]
+
+    (tmp_path / "page.md").write_bytes(command.PAGE.read_bytes())
+    monkeypatch.setattr(command, "RunningSubject", Running)
+    monkeypatch.setattr(command, "PAGE", tmp_path / "page.md")
+    monkeypatch.setattr(command, "PICTURE", tmp_path / "build/picture.svg")
+    monkeypatch.setattr(command, "PUBLISHED_PICTURE", tmp_path / "published.svg")
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    return measured
+
+
+def test_a_plain_run_prints_the_table_and_leaves_the_manual_alone(turns, capsys):
+    before = command.PAGE.read_bytes()
+    assert command.main([]) == 0
+    output = " ".join(capsys.readouterr().out.split())
+    assert "Unix socket 1,000 50.0 µs 2.00 µs 3.00 µs 0.25x" in output
+    assert "One-way, UDP 1,000 - 2.00 µs 3.00 µs 0.25x" in output
+    assert "One-way, UDP: 0.50x" in output
+    assert "Unix socket" in ElementTree.parse(command.PICTURE).getroot().itertext()
+    assert command.PAGE.read_bytes() == before
+    assert not command.PUBLISHED_PICTURE.exists()
+
+
+def test_the_selected_rows_take_turns(turns):
+    assert command.main(["--only", "tcp,tls", "--rounds", "2"]) == 0
+    first = list(itertools.product(["tcp", "tls"], [Case.BARE, Case.RPCFW, Case.LATENCY]))
+    assert turns == first + first[::-1]
+
+
+def test_json_goes_to_standard_output_or_a_file(turns, capsys, tmp_path):
+    assert command.main(["--json"]) == 0
+    rows = json.loads(capsys.readouterr().out)["rows"]
+    assert rows["oneway-tcp"]["server_cpu_to_reply"]["median"] == 0.5
+    saved = tmp_path / "new/results.json"
+    assert command.main(["--json", str(saved)]) == 0
+    assert json.loads(saved.read_bytes())["rows"] == rows
+
+
+def test_the_published_table_survives_the_main_benchmark(turns):
+    assert command.main(["--publish"]) == 0
+    assert "| TLS | 1,000 |" in page.filled(command.PAGE.read_text("utf-8"), made_up({}))
+    assert command.PUBLISHED_PICTURE.exists()
+
+
+def test_a_system_may_not_report_the_cpu_time_of_the_server(turns, monkeypatch):
+    for case in Case:
+        monkeypatch.setitem(SAMPLES, case, Sample(1, 1.0))
+    assert command.main([]) == 0
+
+
+def test_a_failure_names_its_row(turns, monkeypatch):
+    monkeypatch.setitem(SAMPLES, Case.RPCFW, Sample(0, 1.0))
+    with pytest.raises(SubjectFailed, match="tls: no call was completed"):
+        command.measure(["tls"], 1, 0.1)
+
+
+@pytest.mark.parametrize("arguments", ["--only ftp", "--rounds 0", "--seconds nan", "--publish --only tcp"])
+def test_invalid_arguments_are_rejected(turns, arguments):
+    with pytest.raises(SystemExit, match="2"):
+        command.main(arguments.split())
+
+
+@pytest.mark.parametrize(("arrivals", "bursts"), [([True], 6), ([True, False], 3), ([False], 0)])
+async def test_lost_calls_are_not_counted(monkeypatch, arrivals, bursts):
+    monkeypatch.setattr(pacing, "LOST_AFTER_S", 0)
+    pacer = pacing.Pacer()
+    counter = pacing.Counter()
+    counter.connection_made(SimpleNamespace(write=pacer.data_received))
+    arrives = itertools.cycle(arrivals)
+    for _ in range(6):
+        await pacer.admit_burst()
+        for _ in range(pacing.BURST):
+            if next(arrives):
+                counter.add()
+    assert pacer.handled == bursts * pacing.BURST
+
+
+async def test_a_third_burst_waits_for_an_acknowledgement(monkeypatch):
+    monkeypatch.setattr(pacing, "LOST_AFTER_S", None)
+    pacer = pacing.Pacer()
+    await pacer.admit_burst()
+    await pacer.admit_burst()
+    third = asyncio.create_task(pacer.admit_burst())
+    await asyncio.sleep(0)
+    assert not third.done()
+    pacer.data_received(b"\0")
+    await third
+
+
+@pytest.mark.long
+@pytest.mark.slow
+def test_every_transport_is_measured_in_real_processes():
+    rows = command.measure(list(SUBJECTS), 1, 0.1)
+    assert list(rows) == list(SUBJECTS)
