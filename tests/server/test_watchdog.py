@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -80,7 +79,7 @@ async def test_a_handler_that_blocks_a_thread_of_its_own_is_not_reported(reporte
 async def test_waiting_for_a_thread_to_start_is_not_reported(caplog) -> None:
     class SlowToStart(threading.Thread):
         def _bootstrap(self):
-            time.sleep(THRESHOLD_S * 6)
+            threading.Event().wait(THRESHOLD_S * 6)
             super()._bootstrap()
 
     watchdog = Watchdog(THRESHOLD_S, {})
