@@ -121,7 +121,7 @@ class Asyncio(Tcp):
     """The standard library's event loop on both sides."""
 
     name = "TCP, asyncio"
-    event_loop = asyncio
+    event_loop: ClassVar[ModuleType] = asyncio
 
 
 class Unix(Tcp):
@@ -225,7 +225,7 @@ class HttpMsgpack(HttpJson):
 
     name = "HTTP, msgpack"
     media_type = "application/msgpack"
-    encoding = msgspec.msgpack
+    encoding: ClassVar[ModuleType] = msgspec.msgpack
 
 
 class Grpc(Tcp):
