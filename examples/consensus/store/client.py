@@ -214,6 +214,10 @@ class Store:
         """
         await self._servers.change([*servers])
 
+    async def add_server(self, server: str) -> None:
+        """Add a running server to the cluster, without undoing a concurrent change of its members."""
+        await self._servers.add(server)
+
     async def _write(self, call: Callable[[Writer], Awaitable[int]]) -> int:
         async with self._numbering.writer() as writer:
             try:

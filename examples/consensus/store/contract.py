@@ -218,3 +218,8 @@ class ServersService(Protocol):
     async def change(self, servers: Annotated[list[str], msgspec.Meta(min_length=1, max_length=15)]) -> None:
         """Replace the cluster's members with `servers`."""
         ...
+
+    @rpcfw.idempotent
+    async def add(self, server: str) -> None:
+        """Add `server` to the cluster's current members."""
+        ...

@@ -203,6 +203,13 @@ class Servers(ServersService):
 
     def __init__(self, member: Member) -> None:
         self._member = member
+        # A change takes several steps, which must not interleave with those of another change.
+        self._changing = asyncio.Lock()
 
     async def change(self, servers: list[str]) -> None:
-        await self._member.change_members(servers)
+        async with self._changing:
+            await self._member.change_members(servers)
+
+    async def add(self, server: str) -> None:
+        async with self._changing:
+            await self._member.change_members({*self._member.status.voters, server})
