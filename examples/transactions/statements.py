@@ -1,7 +1,7 @@
 """Parse SQL statements to find the table, the columns and the condition of the rows they change.
 
 If one of these cannot be determined, the statement is rejected with a suggested alternative. Results are cached because
-parsing is slower than execution. Requires ``pip install 'rpcfw[transactions]'``.
+parsing is slower than execution. Requires ``pip install sqlglot``.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def read(text: str) -> Statement:
     try:
         import sqlglot
     except ImportError as error:
-        message = "the scheme `at` reads SQL with sqlglot: pip install 'rpcfw[transactions]'"
+        message = "the scheme `at` reads SQL with sqlglot: pip install sqlglot"
         raise ImportError(message, name="sqlglot") from error
 
     try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import random
 import sqlite3
+import sys
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ import pytest
 from examples.transactions import undo
 from examples.transactions.database import SqliteDatabase, Tables
 from examples.transactions.recorder import Recorder
-from examples.transactions.statements import Unsupported
+from examples.transactions.statements import Unsupported, read
 
 SCHEMA = (
     undo.TABLE,
@@ -143,3 +144,9 @@ async def test_a_statement_that_cannot_be_undone_is_rejected_with_an_alternative
     database = SqliteDatabase(":memory:", SCHEMA + watched)
     await database.transact(play)
     await database.close()
+
+
+def test_the_error_for_a_missing_parser_names_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "sqlglot", None)
+    with pytest.raises(ImportError, match="pip install sqlglot"):
+        read("DELETE FROM never_parsed_before")
