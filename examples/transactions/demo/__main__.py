@@ -103,7 +103,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m examples.transactions.demo", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument(
-        "--scheme", action="append", choices=SHOPS, help="scheme to run; can be repeated (default: all)"
+        "--scheme",
+        action="append",
+        choices=SHOPS,
+        help="scheme to run; can be repeated (default: all, but the legacy shops only with --json or --bench)",
     )
     parser.add_argument("--json", action="store_true", help="print only the results, as JSON")
     parser.add_argument("--bench", action="store_true", help="print only the comparison, as Markdown")
@@ -126,7 +129,8 @@ def main() -> int:
     )
     options = parser.parse_args()
     known = SHOPS if options.coordinators == 1 else COORDINATED
-    schemes = options.scheme or [*known]
+    is_report = options.json or options.bench
+    schemes = options.scheme or [name for name in known if is_report or not name.endswith("-legacy")]
     if not {*schemes} <= {*known}:
         parser.error(f"--coordinators {options.coordinators}: supported only for {', '.join(known)}")
     if options.seconds <= 0:
@@ -137,7 +141,7 @@ def main() -> int:
         )
     where = _where(options.database, options.coordinators)
     console = Console(highlight=False)
-    shown = Console(quiet=True) if options.json or options.bench else console
+    shown = Console(quiet=True) if is_report else console
     try:
         found = uvloop.run(play(schemes, options.seconds, shown, options.database, options.coordinators))
     except KeyboardInterrupt:

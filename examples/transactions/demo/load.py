@@ -43,11 +43,8 @@ async def measure(running: ShopProcesses, scheme: str, seconds: float, *, is_con
     loop = asyncio.get_running_loop()
     took: list[float] = []
     failed = 0
-    orders, used_s = len(running.told.bought), running.processor_s() + process_time()
-    begins = loop.time() + WARM_UP_S
-    ends = begins + seconds
 
-    async def buy(shop: Any, number: int) -> None:
+    async def buy(shop: Any, number: int, begins: float, ends: float) -> None:
         nonlocal failed
         user, sku = ("ada", "tea") if is_contended else (f"user-{number}", f"sku-{number}")
         while (began := loop.time()) < ends:
@@ -60,8 +57,15 @@ async def measure(running: ShopProcesses, scheme: str, seconds: float, *, is_con
         rpcfw.connect(running.urls["orders"], middleware=[identified(scheme)], options=QUICK) as client,
         asyncio.TaskGroup() as customers,
     ):
+        shop = client.stub(SHOPS[scheme].Orders)
+        # The first order can outlast the whole measurement. In AT, it makes each server import the SQL parser.
+        await order(shop, running.told, "ada", "tea", 1)
+        orders = len(running.told.bought)
+        used_s = running.processor_s() + process_time()
+        begins = loop.time() + WARM_UP_S
+        ends = begins + seconds
         for number in range(min(CUSTOMERS, STRANGERS)):
-            customers.create_task(buy(client.stub(SHOPS[scheme].Orders), number))
+            customers.create_task(buy(shop, number, begins, ends))
     used_s, orders = running.processor_s() + process_time() - used_s, len(running.told.bought) - orders
     cuts = quantiles(took, n=100) if len(took) > 1 else []
     p50_ms, p99_ms = (1000 * cuts[at] if cuts else None for at in (49, 98))

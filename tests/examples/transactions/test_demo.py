@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import json
 import os
 import signal
 import subprocess
 import sys
+from types import SimpleNamespace
 from typing import IO, Any
 
 import msgspec
 import pytest
 
 import rpcfw
+from examples.transactions.demo import __main__ as demo
+from examples.transactions.demo import load
 from examples.transactions.demo.figures import overhead, user_lines
 from examples.transactions.demo.processes import commits
 from examples.transactions.demo.recorder import LOOKS, ProcessRecorder, RecordedEvent, SeenDatabase
 from examples.transactions.shop import half_messages, legacy_tcc, tcc, two_phase
-from examples.transactions.shop.servers import SCHEMES, serving
+from examples.transactions.shop.customers import Told
+from examples.transactions.shop.servers import SCHEMES, SHOPS, serving
 from rpcfw.testing import Host, Simulation, simulate
 from tests.sim.transactions.shop import URLS, World
 
@@ -96,6 +101,46 @@ def test_a_recorded_process_exits_at_the_requested_point(monkeypatch: pytest.Mon
 
 def test_the_lines_of_a_shop_are_those_of_its_code() -> None:
     assert 20 < user_lines(two_phase) < user_lines(tcc) < user_lines(half_messages)
+
+
+def test_a_slow_first_order_is_not_measured(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def measure(_: Simulation) -> None:
+        imported = asyncio.create_task(asyncio.sleep(3))
+
+        async def order(*_: object) -> str:
+            await imported
+            await asyncio.sleep(0.25)
+            return "bought"
+
+        monkeypatch.setattr(load, "order", order)
+        shop: Any = SimpleNamespace(urls=URLS, told=Told(), processor_s=lambda: 0.0)
+        pace = await load.measure(shop, "at", 1.0, is_contended=False)
+        assert pace.per_s == 4 * load.CUSTOMERS
+
+    simulate(measure)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("", {*SHOPS} - {"saga-legacy", "tcc-legacy"}),
+        ("--coordinators 3", {"2pc", "3pc", "lcn", "at", "xa"}),
+        ("--scheme saga-legacy --scheme tcc-legacy", {"saga-legacy", "tcc-legacy"}),
+        ("--bench", {*SHOPS}),
+        ("--json", {*SHOPS}),
+    ],
+)
+def test_the_demo_selects_its_schemes(arguments, expected, monkeypatch: pytest.MonkeyPatch) -> None:
+    played: set[str] = set()
+
+    async def play(schemes: list[str], *_: object) -> demo.Findings:
+        played.update(schemes)
+        return demo.Findings()
+
+    monkeypatch.setattr(demo, "play", play)
+    monkeypatch.setattr(sys, "argv", ["demo", *arguments.split()])
+    assert demo.main() == 0
+    assert played == expected
 
 
 @pytest.mark.slow
