@@ -61,6 +61,8 @@ nav:
       - guide/testing.md
       - tutorial.md
       - operations/deployment.md
+      - concepts.md
+      - examples/README.md
   - Guide:
       - guide/streaming.md
       - guide/middleware.md
@@ -94,6 +96,8 @@ nav:
       - recipes/migrating-from-grpcio.md
       - recipes/dubbo.md
       - recipes/consul.md
+      - examples/search/README.md
+      - examples/shop/README.md
       - examples/grpc/README.md
       - examples/chat/README.md
       - examples/conduit/README.md
@@ -125,6 +129,7 @@ nav:
       - data/outbox.md
       - data/transactions-operations.md
       - Examples:
+          - examples/consensus/README.md
           - examples/consensus/store/README.md
           - examples/consensus/paxos/README.md
           - examples/replication/README.md

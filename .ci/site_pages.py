@@ -49,7 +49,7 @@ def on_files(files: Files, config: Any) -> Files:
 def on_page_markdown(markdown: str, page: Any, config: Any, files: Files) -> str:
     """Convert links between files of the repository to links within the site."""
     folder = posixpath.dirname(page.file.src_uri)
-    source_folder = folder if folder.startswith("examples/") else posixpath.join("docs", folder)
+    source_folder = folder if page.file.src_uri.startswith("examples/") else posixpath.join("docs", folder)
 
     def convert(link: re.Match[str]) -> str:
         path = posixpath.normpath(posixpath.join(source_folder, link[2]))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import json
+import pkgutil
 import re
 import tomllib
 from collections.abc import Callable
@@ -294,8 +295,29 @@ def test_the_readme_has_the_measured_speed() -> None:
     assert f"and {round(over_any)} times as many as the fastest other library measured" in text
 
 
-def test_the_readme_is_short() -> None:
-    assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) <= 130
+def test_the_readme_links_to_each_core_feature() -> None:
+    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    labels = " ".join(re.findall(r"\[([^\]]+)\]\(", text))
+    features = (
+        *(
+            "stubs",
+            "skeletons",
+            "code generator",
+            "zeroconf",
+            "static lists",
+            "round robin",
+            "least connections",
+        ),
+        *("IP hash", "weights", "heartbeats", "circuit breakers", "two-phase commit", "Paxos", "Raft"),
+    )
+    assert [feature for feature in features if feature not in labels] == []
+
+
+def test_the_page_of_concepts_only_names_what_exists() -> None:
+    names = re.findall(r"`(rpcfw\.[\w.]+)`", (ROOT / "docs/concepts.md").read_text(encoding="utf-8"))
+    assert names
+    for name in names:
+        pkgutil.resolve_name(name)
 
 
 def _without_code(page: Path) -> str:
