@@ -111,7 +111,8 @@ class DatagramLink(_Socket):
 
     def send(self, data: bytes | bytearray | memoryview) -> None:
         """Send a datagram without blocking. Raises RpcError if it exceeds `MAX_DATAGRAM_BYTES`."""
-        _check_size(data, self.endpoint)
+        if type(data) is not bytes or len(data) > MAX_DATAGRAM_BYTES:  # usually saves a Python call
+            _check_size(data, self.endpoint)
         self._transport.sendto(data)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:

@@ -31,13 +31,18 @@ from rpcfw._core import speedups as core
 from rpcfw._core.call import Call
 from rpcfw._core.interface import spec_of
 from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.observers.observer import Observer, Side
 from rpcfw._protocols.calls.stub import make_stub
 from rpcfw._protocols.native.client.connection import ClientConnection
+from rpcfw._protocols.native.datagram import DatagramServer
 from rpcfw._protocols.native.wire.frames import (
+    END,
     END_METADATA,
     HEADER,
     HEADER_BYTES,
+    METHOD_NAME,
+    ONEWAY,
     REPLY,
     REQUEST,
     RESET,
@@ -47,7 +52,7 @@ from rpcfw._protocols.native.wire.frames import (
 )
 from rpcfw.errors import Code
 from rpcfw.telemetry.calls import CallMetrics
-from tests.fuzz.frames import MEMORY_LIMIT_MB, Caller, Findings, Fuzzer, recorded, watching
+from tests.fuzz.frames import MEMORY_LIMIT_MB, Caller, Datagrams, Findings, Fuzzer, recorded, watching
 from tests.fuzz.mutation import HARMLESS_BITS, Mutator
 from tests.fuzz.services import EXPECTED, ORDER, Orders, Streams, Unary
 from tests.protocols.native.wire.ends import CLIENT, QUIET, SERVER, Ends, serve
@@ -205,9 +210,29 @@ class CoreFuzzer(Fuzzer):
             given_up = rng.choices(range(stream, stream + len(chosen)), k=5)
             await self._deliver(link, batch + [frame(RESET, 0, 0, each, Code.CANCELLED) for each in given_up])
             stream += len(chosen)
+        await self._notify(server, link, stream, mutator)
         await self._feed(link, frames[1:], mutator)
         await self._end(link)
         self._check(server)
+
+    async def _notify(self, server: rpcfw.Server, link: FakeLink, stream: int, mutator: Mutator) -> None:
+        """Send a batch of one-way requests over a connection, and another as datagrams."""
+        method = server._dispatcher.methods["fuzz.Unary/note"]
+        number = server._connections.table.entries.index(method)
+        body = method.codec.encode_arguments(("hello",))
+        template = Template.of(frame(REQUEST, END | ONEWAY, number, 0, 0, body), method.decode_record)
+        await self._deliver(link, [template.spoiled(stream + i, mutator) for i in range(BATCH // 4)])
+        receiver = DatagramServer(server._dispatcher)
+        receiver.connection_made(Datagrams())
+        named = with_metadata(pack_metadata({METHOD_NAME: method.path}), body)
+        valid = frame(REQUEST, END_METADATA | ONEWAY, 0, 0, 0, named)
+        for port in range(BATCH // 4):
+            data = self.rng.choice((valid, mutator.mutate(valid)))
+            # The core only runs requests that arrive outside a task.
+            self._loop.call_soon(self._guard, receiver.datagram_received, data, ("fake", port))
+            self.findings.frames += 1
+        await turn(1)
+        await server._dispatcher.idle()
 
     async def _call(self, mutator: Mutator) -> None:
         """Fuzz one client connection with batches of replies to pending calls."""

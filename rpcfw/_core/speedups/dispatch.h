@@ -1,8 +1,8 @@
 /* Runs a server's small unary calls, whichever protocol they arrived in. Included by `compiled.c`.
 
-A front end (`requests.h` or `http_requests.h`) finds the method of a request, and passes it to `served_start`. The code
-here applies the server's limit, runs the handler in a carrier, and counts the call. If the front end cannot send the
-outcome itself, `CompiledDispatch.conclude` in rpcfw/_protocols/dispatcher/compiled.py does. */
+A front end (`requests.h`, `datagrams.h` or `http_requests.h`) finds the method of a request, and passes it to
+`served_start`. The code here applies the server's limit, runs the handler in a carrier, and counts the call. If the front
+end cannot send the outcome itself, `CompiledDispatch.conclude` in rpcfw/_protocols/dispatcher/compiled.py does. */
 
 /* The return values of functions that leave their work to Python. They return 0 if they have done it, or -1 on error. */
 enum {
@@ -16,15 +16,16 @@ typedef struct {
     PyObject *decode, *function, *handler, *encode, *path;
     PyObject *recognizes; /* see `ServedMethod`; NULL if the method requires no authentication */
     Relay *idle;          /* the carrier for the next handler */
+    int is_oneway;
 } Method;
 
 HOLDS(Method, method, entry, idle)
 
 static int method_init(Method *self, PyObject *args, PyObject *keywords) {
-    static char *names[] = {"entry", "decode", "function", "handler", "encode", "path", "recognizes", NULL};
+    static char *names[] = {"entry", "decode", "function", "handler", "encode", "path", "recognizes", "is_oneway", NULL};
     PyObject *entry, *decode, *function, *handler, *encode, *path, *recognizes;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOOOUO", names, &entry, &decode, &function, &handler, &encode,
-                                     &path, &recognizes))
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOOOUOp", names, &entry, &decode, &function, &handler, &encode,
+                                     &path, &recognizes, &self->is_oneway))
         return -1;
     method_clear(self);
     self->entry = Py_NewRef(entry);
@@ -161,7 +162,11 @@ struct Served {
     Method *method;
     PyObject *arguments; /* a tuple, or the encoded bytes if `Login` must accept the caller first */
     PyObject *metadata, *call;
-    PyObject *target, *head; /* HTTP only: the result of `CompiledConnection.route`, and the request without its body */
+    union {
+        PyObject *target; /* HTTP only: the result of `CompiledConnection.route` */
+        PyObject *sender; /* datagrams only: the caller's address */
+    };
+    PyObject *head;          /* HTTP only: the request without its body */
     CallCounts *counter;     /* NULL if calls are not counted */
     double began;           /* on the clock of the observers */
     Py_ssize_t size;        /* the size of the encoded arguments */

@@ -52,8 +52,9 @@ def compiled_method(
     method: ServedMethod, decode: Callable[..., object], encode: Callable[[Any], object]
 ) -> object:
     """Return a unary method in the form that the compiled core runs, with the codec of one protocol."""
+    spec = method.spec
     return choice.compiled.Method(
-        method, decode, method.function, method.handler, encode, method.spec.path, method.recognizes
+        method, decode, method.function, method.handler, encode, spec.path, method.recognizes, spec.oneway
     )
 
 

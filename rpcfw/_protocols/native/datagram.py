@@ -8,17 +8,25 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import dataclasses
+import functools
 from collections.abc import Mapping
+from math import floor
 from typing import Any, Final
 
-from rpcfw._core.call import MAX_TIMEOUT_S, Call
+from rpcfw._core.call import MAX_TIMEOUT_S, Call, Recover, retryable
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.idempotency_keys import KEY, KeyedMetadata
+from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import Metadata, pack_metadata, unpack_metadata
-from rpcfw._core.method_codec import codec_of
+from rpcfw._core.method_codec import MethodCodec, codec_of
+from rpcfw._core.speedups import choice
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
+from rpcfw._protocols.dispatcher.compiled import compiled_dispatch, compiled_method
+from rpcfw._protocols.dispatcher.tasks import STARTS_AT_ONCE, may_nest
 from rpcfw._protocols.native.wire.frames import (
     BY_NAME,
     END,
@@ -30,10 +38,10 @@ from rpcfw._protocols.native.wire.frames import (
     PING,
     PONG,
     REQUEST,
+    TICKS_PER_S,
     frame,
     seconds_of,
     split_metadata,
-    ticks_of,
     with_metadata,
 )
 from rpcfw.errors import Code, ProtocolError, RpcError
@@ -43,11 +51,24 @@ logger = get_logger("rpcfw")
 
 
 SCHEME: Final = "udp"
+_REQUEST_FLAGS: Final = END | METADATA | ONEWAY
+_CACHED_METADATA: Final = 128
+"""The number of distinct metadata values for which a server remembers the method."""
+_pack_header = HEADER.pack
 
 
 def has_transport(endpoint: Endpoint, transports: Mapping[str, Transport]) -> bool:
     """Return whether `transports` supports an endpoint's URL scheme. Always True for datagram endpoints."""
     return endpoint.transport.scheme in transports or endpoint.scheme == SCHEME
+
+
+@dataclasses.dataclass(slots=True)
+class _Prefix:
+    """The bytes that precede the arguments in all requests with the same method and metadata."""
+
+    codec: MethodCodec
+    metadata: bytes
+    encoded: bytes
 
 
 class DatagramChannel:
@@ -60,6 +81,8 @@ class DatagramChannel:
         # In a `Channel`, `sole` is the only open connection. None keeps calls off the cluster's fast path.
         self.sole = None
         self._link: DatagramLink | None = None
+        self._loop: asyncio.AbstractEventLoop  # set together with `_link`
+        self._prefixes: dict[MethodSpec, _Prefix] = {}  # from the last call of each method
         self._receiver = _Pongs()
         self._pings = 0
         self._closed = False
@@ -67,31 +90,47 @@ class DatagramChannel:
 
     async def handler(self, call: Call) -> None:
         """Send a one-way call. Raises RpcError UNIMPLEMENTED for any other call."""
-        spec = call.method
-        if codec_of(spec).has_references:
-            message = (
-                f"{spec.path} passes objects by reference, which requires a connection; use a tcp:// endpoint"
-            )
-            raise RpcError(Code.UNIMPLEMENTED, message, executed=False)
-        if not spec.oneway:
-            raise RpcError(
-                Code.UNIMPLEMENTED,
-                f"{spec.path} expects a reply, but {self.endpoint.address} supports only one-way calls; use a "
-                "tcp:// endpoint instead",
-                executed=False,
-            )
-        link = await self._opened()
-        loop = asyncio.get_running_loop()
-        body = codec_of(spec).encode_arguments(call.arguments)
-        if call.traffic is not None:
-            call.traffic.request(self.endpoint.address, len(body))
-        metadata = pack_metadata({**call.metadata, METHOD_NAME: spec.path})
-        data = with_metadata(metadata, body)
-        # 0 means no timeout, which also replaces a timeout that is too long for the header.
-        extra = ticks_of(left_s) if (left_s := call.remaining_s(loop)) <= MAX_TIMEOUT_S else 0
-        link.send(frame(REQUEST, END | METADATA | ONEWAY, BY_NAME, 0, extra, data))
+        _check_method(call.method, self.endpoint)
+        await self._opened()
+        await self.attempt(call)
 
-    __call__ = handler
+    async def attempt(self, call: Call, recover: Recover | None = None) -> Any:
+        """Send a one-way call, and pass any RpcError to `recover`."""
+        # This inlines `ticks_of`, `encode_arguments` and `frame`, because further Python calls are measurable here.
+        link = self._link
+        if link is None or link.is_closing():
+            return await retryable(self.handler).attempt(call, recover)
+        now = self._loop.time()
+        left_s = call.deadline - now
+        if left_s > MAX_TIMEOUT_S:
+            ticks = 0  # no timeout, which also replaces a timeout that is too long for the header
+        elif left_s > 0.0:
+            ticks = floor(left_s * TICKS_PER_S) or 1
+        else:
+            ticks = 1
+        try:
+            prefix = self._prefixes.get(call.method)
+            if prefix is None or prefix.metadata != call.metadata_bytes:
+                prefix = self._prefixes[call.method] = self._prefix_of(call)
+            encode = prefix.codec.encode_call
+            try:
+                encoded = encode(call.arguments)
+            except Exception as error:
+                raise prefix.codec.unsendable(call.arguments, error) from error
+            arguments = encoded if isinstance(encoded, bytes) else b"".join(encoded)
+            if call.traffic is not None:
+                call.traffic.request(self.endpoint.address, len(arguments))
+            body = prefix.encoded + arguments
+            link.send(_pack_header(len(body), REQUEST, _REQUEST_FLAGS, BY_NAME, 0, ticks) + body)
+            return None
+        except RpcError as error:
+            if recover is None:
+                raise
+            again = recover(call, now, error)
+        # Await the retry outside the `except` block, so that its errors are not chained to the first one.
+        return await again
+
+    __call__ = attempt
 
     async def ping(self) -> float:
         """Return the round-trip time in seconds. Use a timeout, because this waits forever if a datagram is lost."""
@@ -111,14 +150,38 @@ class DatagramChannel:
         if self._link is not None:
             self._link.close()
 
+    def _prefix_of(self, call: Call) -> _Prefix:
+        """Encode the start of a call's request. Raises RpcError if datagrams do not support its method."""
+        spec = call.method
+        _check_method(spec, self.endpoint)
+        named = pack_metadata({**call.metadata, METHOD_NAME: spec.path})
+        return _Prefix(codec_of(spec), call.metadata_bytes, with_metadata(named, b""))
+
     async def _opened(self) -> DatagramLink:
         if self._link is None or self._link.is_closing():
             async with self._opening:
                 if self._closed:
                     raise RpcError(Code.UNAVAILABLE, "this client is closed", executed=False)
                 if self._link is None or self._link.is_closing():
+                    self._loop = asyncio.get_running_loop()
                     self._link = await DatagramTransport().connect(self.endpoint, lambda: self._receiver)
         return self._link
+
+
+def _check_method(spec: MethodSpec, endpoint: Endpoint) -> None:
+    """Raise RpcError UNIMPLEMENTED if a method cannot be called through datagrams."""
+    if codec_of(spec).has_references:
+        message = (
+            f"{spec.path} passes objects by reference, which requires a connection; use a tcp:// endpoint"
+        )
+        raise RpcError(Code.UNIMPLEMENTED, message, executed=False)
+    if not spec.oneway:
+        raise RpcError(
+            Code.UNIMPLEMENTED,
+            f"{spec.path} expects a reply, but {endpoint.address} supports only one-way calls; use a "
+            "tcp:// endpoint instead",
+            executed=False,
+        )
 
 
 class _Pongs(asyncio.DatagramProtocol):
@@ -143,15 +206,25 @@ class DatagramServer(asyncio.DatagramProtocol):
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
         self._transport: asyncio.DatagramTransport | None = None
+        self._observers = dispatcher.observers
+        self._compiled = _compiled_requests(dispatcher)
+        self._unstarted_calls = 0  # those whose tasks start in the next loop iteration
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport  # type: ignore[assignment]  # always a datagram transport
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
+        dispatcher = self._dispatcher
+        if self._observers is not dispatcher.observers:  # one was added to the running server
+            self._observers = dispatcher.observers
+            self._compiled = _compiled_requests(dispatcher)
+        # The compiled core starts a handler immediately, so it would overtake the calls that have not started.
+        needs_python = self._unstarted_calls or dispatcher.draining or may_nest()
         try:
-            self._take(data, addr)
+            if self._compiled is None or needs_python or not self._compiled.take(data, addr):
+                self._take(data, addr)
         except (ProtocolError, RpcError) as error:
-            self._dispatcher.refused += 1
+            dispatcher.refused += 1
             logger.debug("datagram from %s rejected: %s", addr, error)
 
     def error_received(self, exc: Exception) -> None:
@@ -200,9 +273,77 @@ class DatagramServer(asyncio.DatagramProtocol):
 
         context = _Datagram(addr, request_bytes=len(rest))
         timeout_s = seconds_of(extra) if extra else None
-        self._dispatcher.dispatch(
+        task = self._dispatcher.dispatch(
             context, path, read, timeout_s=timeout_s, metadata=metadata, defer_read=True
         )
+        if task is not None and self._compiled is not None and not STARTS_AT_ONCE:
+            self._unstarted_calls += 1
+            task.get_loop().call_soon(self._note_start)
+
+    def _note_start(self) -> None:
+        self._unstarted_calls -= 1
+
+
+def _compiled_requests(dispatcher: Dispatcher) -> Any:
+    """Return the C extension's handler for the requests of one socket, or None if it cannot be used."""
+    dispatch = compiled_dispatch(dispatcher, asyncio.get_running_loop())
+    if dispatch is None:
+        return None
+    callbacks = _DatagramCallbacks(dispatcher)
+    return choice.compiled.DatagramRequests(
+        dispatch=dispatch,
+        callbacks=callbacks,
+        context=contextvars.copy_context(),
+        find_method=functools.lru_cache(_CACHED_METADATA)(callbacks.find_method),
+    )
+
+
+class _DatagramCallbacks:
+    """The Python half of the compiled core's datagram front end (`datagrams.h`)."""
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
+        self._methods = {
+            path: compiled_method(method, method.decode_record, method.encode)
+            for path, method in dispatcher.methods.items()
+            if method.spec.oneway and method._has_only_values
+        }
+        self.forget = dispatcher._untrack
+
+    def find_method(self, metadata: bytes) -> object | None:
+        """Return the method that a request names, or None if the dispatcher must check the request.
+
+        Raises RpcError if the metadata is invalid.
+        """
+        dispatcher = self._dispatcher
+        if len(metadata) > dispatcher.settings.max_metadata_bytes:
+            return None
+        entries = unpack_metadata(metadata)
+        path = str(entries.get(METHOD_NAME, ""))
+        if KEY in entries or path not in self._methods:
+            return None
+        # With metrics, the core only runs a method whose counter exists.
+        dispatcher.observers.counter_for(dispatcher.methods[path])
+        return self._methods[path]
+
+    def call_of(
+        self,
+        method: ServedMethod,
+        arguments: tuple[Any, ...],
+        metadata: bytes,
+        deadline: float,
+        address: object,
+        size: int,
+    ) -> Call:
+        """Create the `Call` object for a request. Called on first access."""
+        context = _Datagram(address, request_bytes=size, deadline=deadline, served_by=self._dispatcher)
+        return Call(method.spec, arguments, deadline, metadata, None, context)
+
+    def register_suspended(self, call: Call, task: Any) -> None:
+        """Track a call whose handler is waiting at an `await`, for its deadline and for shutdown."""
+        context: Any = call.server_context
+        context.task = task
+        self._dispatcher._track(context)
 
 
 class Datagrams:
@@ -247,7 +388,7 @@ class _Datagram(ServerContext):
     def set_reply_metadata(self, metadata: Metadata) -> None:
         raise RpcError(Code.FAILED_PRECONDITION, "cannot set reply metadata on a one-way call")
 
-    async def reply(self, method: ServedMethod, result: Any) -> None:
+    def reply(self, method: ServedMethod, result: Any, body: object = None) -> None:
         pass
 
     def fail(self, method: ServedMethod | None, error: Exception, *, refused: bool) -> None:
