@@ -141,6 +141,43 @@ def _native(observers: Observers = list, service: Callable[[], object] = orders.
     return Counted(lambda: _serving(service(), observers=observers()), calling)
 
 
+@rpcfw.service("bench.Events")
+class _Events:
+    """The same empty method, with and without a reply."""
+
+    async def ask(self, number: int) -> None:
+        pass
+
+    @rpcfw.method(oneway=True)
+    async def tell(self, number: int) -> None:
+        pass
+
+
+def _event(method: str, scheme: str = "tcp") -> Counted:
+    """Return a call of `_Events`. A round trip follows each burst, so that the client cannot outrun the server."""
+
+    @contextlib.asynccontextmanager
+    async def calling(address: str) -> AsyncIterator[Calls]:
+        async with rpcfw.connect(f"{scheme}://{address}", timeout_s=600) as client:
+            events = client.stub(_Events)
+            send = getattr(events, method)
+            channel: Any = client.channels[0]
+            round_trip = channel.ping if scheme == "udp" else functools.partial(events.ask, 0)
+            numbers = itertools.count(1)
+
+            async def call() -> None:
+                number = next(numbers)
+                await send(number)
+                if number % IN_FLIGHT == 0:
+                    await round_trip()
+
+            # A one-way call does not wait, so one task sends the whole burst.
+            yield [call] if method == "tell" else [call] * IN_FLIGHT
+
+    limits = rpcfw.Limits(busy_poll_turns=0)
+    return Counted(lambda: _serving(_Events(), listen=f"{scheme}://{_HOST}:0", limits=limits), calling)
+
+
 def _grpc(name: str, *, is_stock: bool = True) -> Counted:
     """Return the gRPC call, made by a stock grpc.aio client or by rpcfw's."""
 
@@ -302,6 +339,9 @@ CALLS = {
     "suspending": _native(service=_Suspending),
     "failing": _native(service=_Failing),
     "task-factory": _native(service=_with_task_factory),
+    "answered": _event("ask"),
+    "oneway": _event("tell"),
+    "oneway-udp": _event("tell", "udp"),
     "grpc": _grpc("Orders"),
     "grpc-pydantic": _grpc("ModelOrders"),
     "grpc-validator": _grpc("ValidatedOrders"),
