@@ -133,7 +133,9 @@ class Unix(Tcp):
         return rpcfw.serve(OrderBook(), listen=f"unix://{folder}/rpcfw.sock")
 
     async def _listen_bare(self, folder: str) -> int:
-        await asyncio.get_running_loop().create_unix_server(BatchingServer, f"{folder}/bare.sock")
+        loop = asyncio.get_running_loop()
+        # uvloop closes a Unix listener that nothing refers to.
+        self._listener = await loop.create_unix_server(BatchingServer, f"{folder}/bare.sock")
         return 0
 
     async def _connect_bare(self, address: Address) -> AwaitedClient:
@@ -283,7 +285,9 @@ class OneWayTcp(Tcp):
         return rpcfw.serve(OrderBook(), Views(self._counter), listen=self.listen)
 
     async def _listen_bare(self, folder: str) -> int:
-        await asyncio.get_running_loop().create_unix_server(lambda: self._counter, f"{folder}/counter.sock")
+        loop = asyncio.get_running_loop()
+        # uvloop closes a Unix listener that nothing refers to.
+        self._listener = await loop.create_unix_server(lambda: self._counter, f"{folder}/counter.sock")
         return await self._start_receiver()
 
     async def _start_receiver(self) -> int:
