@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from math import floor
 from typing import Any, Final
 
-from rpcfw._core.call import MAX_TIMEOUT_S, Call, Recover, retryable
+from rpcfw._core.call import MAX_TIMEOUT_S, Call, Recover, RetryableHandler, retryable
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.idempotency_keys import KEY, KeyedMetadata
 from rpcfw._core.interface import MethodSpec
@@ -71,7 +71,7 @@ class _Prefix:
     encoded: bytes
 
 
-class DatagramChannel:
+class DatagramChannel(RetryableHandler):
     """A client's channel for one-way calls over datagrams."""
 
     def __init__(self, endpoint: Endpoint) -> None:

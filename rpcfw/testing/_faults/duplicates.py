@@ -20,6 +20,7 @@ from rpcfw._core.idempotency_keys import KEY, MEMORY, SPAN
 from rpcfw._core.interface import CallKind
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connection import ClientConnection
+from rpcfw._protocols.native.datagram import DatagramChannel
 from rpcfw.errors import Code, RpcError
 from rpcfw.testing._loop.clock import context_on
 from rpcfw.testing._loop.trace import Trace
@@ -50,9 +51,10 @@ class Duplicates:
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
         """Wrap the function that sends a client's requests, so that some requests are sent twice."""
-        # Only the calls of a `RetryableHandler` are duplicated. This excludes UDP calls, for which you can use
-        # `Conditions.duplicate`. It also excludes a transaction's calls through a client with a single server, because
-        # `Client._with_node_hook` returns an ordinary callable in that case.
+        if isinstance(handler, DatagramChannel):  # use `Conditions.duplicate` for UDP calls
+            return handler
+        # Only the calls of a `RetryableHandler` are duplicated. This excludes a transaction's calls through a client
+        # with a single server, because `Client._with_node_hook` returns an ordinary callable in that case.
         if self._is_creating_own_client or not isinstance(handler, RetryableHandler):
             return handler
         return _DuplicatingHandler(handler, client, self)
