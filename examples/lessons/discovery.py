@@ -3,7 +3,7 @@
 Three servers announce themselves with multicast DNS, on the loopback interface only. Clients find them without
 knowing any address. Each balancer then distributes the same calls, while one server is busy with a long one.
 
-Run it with `python discovery.py`.
+Run `python discovery.py` in this folder, or copy the file anywhere.
 """
 
 import asyncio
@@ -81,13 +81,14 @@ async def main() -> None:
         counts = await distribute("Least connections", LeastInFlight(), registry, busy)
         assert counts["a"] == 0
 
-        # All clients run on this host, so `own` gives each one another address to hash.
+        # All clients run on this host, so `own` gives each a different address to hash.
         for address in ("192.0.2.1", "192.0.2.2", "192.0.2.3"):
             counts = await distribute(f"IP hash of {address}", IpHash(own=address), registry, busy)
             assert len(counts) == 1
 
     print("\nRound robin takes turns, and weights set each server's share.")
     print("Least connections avoids the busy server, and IP hash keeps each client on one server.")
+    print("Different clients can hash to the same server.")
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 A host that loses its network does not close its connections, so the client pings it and counts the missing
 replies. A server with a full disk still answers pings, so the client also counts its failed calls.
 
-Run it with `python heartbeats.py`.
+Run `python heartbeats.py` in this folder, or copy the file anywhere.
 """
 
 import asyncio
@@ -99,12 +99,13 @@ async def circuit_breaker() -> None:
         worker = client.stub(Worker)
 
         print("\nThe disk of server c is full. It answers heartbeats, but every call fails.")
+        print("A change of the breaker is printed before the result of the call that caused it.")
         service.disk_is_full = True
         await show_calls(worker, 6)
         print(f"  only {service.calls} calls reached the server, because the open breaker rejected the rest")
         assert service.calls < 6
 
-        print("The disk is cleaned up. After a delay, the breaker allows trial calls.")
+        print("The disk is cleaned up. After a delay, the breaker allows probe calls.")
         service.disk_is_full = False
         await asyncio.sleep(OPEN_S + 0.1)
         outcomes = await show_calls(worker, 3)

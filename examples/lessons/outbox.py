@@ -3,7 +3,7 @@
 If you commit a change and then publish an event, a crash in between loses the event. The outbox stores both in one
 transaction, and delivers the message later. It can arrive twice, so the receiver's inbox skips duplicates.
 
-It requires `pip install 'rpcfw[transactions]'`. Run it with `python outbox.py`.
+It requires `pip install 'rpcfw[transactions]'`. Run `python outbox.py` in this folder, or copy the file anywhere.
 """
 
 import asyncio

@@ -1,10 +1,11 @@
 """Paxos: three acceptors agree on one value, although proposers compete and servers stop.
 
 In phase one, a proposer asks a majority to promise to reject lower ballots. In phase two, it asks them to accept a
-value. If any of them has already accepted one, the proposer must use the one with the highest ballot. Any two
-majorities overlap, so a value that a majority has accepted can never be replaced.
+value. If the promises report accepted values, the proposer must use the value with the highest ballot. Any two
+majorities overlap, so a value that a majority has accepted in the same ballot can never be replaced. Ballots must be
+unique, so Ada uses odd numbers and Bob even ones.
 
-Run it with `python paxos.py`.
+Run `python paxos.py` in this folder, or copy the file anywhere.
 """
 
 import asyncio

@@ -3,7 +3,10 @@
 The members elect a leader, which puts all writes in order in a log. A write is acknowledged once a majority has
 stored it. If the leader stops, the others elect one that has all of those writes. Each election starts a new term.
 
-Run it with `python raft.py`.
+Here, the leader shuts down and asks a follower to start the election. After a crash, a follower starts it when the
+leader's heartbeats have been missing for a random timeout, as `make demo-consensus` shows.
+
+Run `python raft.py` in this folder, or copy the file anywhere.
 """
 
 import asyncio
@@ -87,7 +90,7 @@ async def main(folder: str) -> None:
         assert is_booked
         leader = await wait_for_leader(members)
 
-        print(f"\nLeader {leader} stops. The other two are a majority, and elect a new one.")
+        print(f"\nLeader {leader} shuts down, and asks for an election. The other two are a majority.")
         await servers[leader].close()
         survivors = {name: address for name, address in members.items() if name != leader}
         await wait_for_leader(survivors)

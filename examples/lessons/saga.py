@@ -3,7 +3,7 @@
 An order takes a product from the stock and then charges a card. Each service has its own database. Nothing stays
 locked between the steps, so others can see a change that is undone later.
 
-It requires `pip install 'rpcfw[transactions]'`. Run it with `python saga.py`.
+It requires `pip install 'rpcfw[transactions]'`. Run `python saga.py` in this folder, or copy the file anywhere.
 """
 
 import asyncio

@@ -3,7 +3,7 @@
 A shop reserves money at a bank. Unlike a saga's step, the reservation does not spend the money. It only holds it,
 so that neither the confirmation nor the cancellation can fail for lack of funds.
 
-It requires `pip install 'rpcfw[transactions]'`. Run it with `python tcc.py`.
+It requires `pip install 'rpcfw[transactions]'`. Run `python tcc.py` in this folder, or copy the file anywhere.
 """
 
 import asyncio
@@ -66,7 +66,7 @@ async def main(folder: str) -> None:
 
         async with shop:
             print("Ada has 100 cents, and orders tea for 30.")
-            async with shop.saga(id="order-1"):
+            async with shop.saga(id="order-1"):  # `saga()` also coordinates reservations
                 await account.hold(30)
                 await check(bank, "try", free=70, held=30)
             print("  the order succeeds, so the bank pays the money")

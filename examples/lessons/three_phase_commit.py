@@ -4,7 +4,7 @@ Two-phase commit blocks while its coordinator is down. 3PC adds a pre-commit pha
 so that the participants can finish without the coordinator. It assumes that a silent participant has crashed. In a
 partition, that is false, and the two sides can decide differently.
 
-Run it with `python three_phase_commit.py`.
+Run `python three_phase_commit.py` in this folder, or copy the file anywhere.
 """
 
 import asyncio
@@ -54,7 +54,8 @@ class Bank:
         except rpcfw.RpcError:
             print(f"  {self.name} times out, cannot reach its peer, and assumes that it has crashed")
 
-        # The coordinator only commits after all are pre-committed. If none is, it is safe to abort.
+        # The coordinator only commits after all are pre-committed. So if every reachable bank is only ready,
+        # abort. This is safe only if the others have really crashed.
         if "aborted" in known or known == {"ready"}:
             self._enter(transaction, "aborted")
         else:

@@ -3,7 +3,7 @@
 In phase one, each bank locks its account and votes. In phase two, the coordinator sends its decision: commit if all
 voted yes, and otherwise abort. A bank that voted yes cannot decide alone, so it blocks while the coordinator is down.
 
-Run it with `python two_phase_commit.py`.
+Run `python two_phase_commit.py` in this folder, or copy the file anywhere.
 """
 
 import asyncio
@@ -120,9 +120,10 @@ async def main() -> None:
         print("\nTransfer 10.")
         await coordinator.collect_votes("t3", 10)
         print("The coordinator crashes BEFORE its decision. Until it is back, other transfers are blocked.")
+        print("  another transfer tries to start")
         vote = await banks[0].prepare("t4", -1)
         assert not vote
-        print("It restarts, and finds no decision in its log.")
+        print("The coordinator restarts, and finds no decision in its log.")
         coordinator = Coordinator(banks, log)
         await coordinator.recover()
         await check(banks, [70, 130])
@@ -131,7 +132,7 @@ async def main() -> None:
         await coordinator.collect_votes("t5", 10)
         coordinator.log_commit("t5")
         print("The coordinator crashes AFTER its decision. To the banks, both crashes look the same.")
-        print("It restarts, and finds the decision in its log.")
+        print("The coordinator restarts, and finds the decision in its log.")
         coordinator = Coordinator(banks, log)
         await coordinator.recover()
         await check(banks, [60, 140])

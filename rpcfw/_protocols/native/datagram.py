@@ -89,7 +89,7 @@ class DatagramChannel(RetryableHandler):
         self._opening = asyncio.Lock()
 
     async def handler(self, call: Call) -> None:
-        """Send a one-way call. Raises RpcError UNIMPLEMENTED for any other call."""
+        """Open the socket, and send a one-way call. Raises RpcError UNIMPLEMENTED for any other call."""
         _check_method(call.method, self.endpoint)
         await self._opened()
         await self.attempt(call)
