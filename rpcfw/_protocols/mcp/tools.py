@@ -20,8 +20,9 @@ from rpcfw._protocols.http.schemas.json_schema import Json
 from rpcfw._protocols.mcp.field_names import FieldNames
 from rpcfw._protocols.mcp.markers import NAME, NAME_RULE, ToolMarker
 from rpcfw._protocols.mcp.media import check_media, content_blocks, holds_media
+from rpcfw._protocols.mcp.quoted_arguments import unquoted
 from rpcfw._protocols.mcp.schemas import input_schema, output_schema
-from rpcfw.errors import InterfaceError
+from rpcfw.errors import Code, InterfaceError, RpcError
 
 
 class Tool:
@@ -78,6 +79,16 @@ class Tool:
             raise MessageError(
                 f"invalid arguments ({error!s:.200}); the parameters are: {expected}"
             ) from None
+        try:
+            return self._decode(data)
+        except RpcError as error:
+            # This is the second choice, because a parameter's own validator may expect the text.
+            parsed = error.code is Code.INVALID_ARGUMENT and unquoted(data, self.listed["inputSchema"])
+            if not parsed:
+                raise
+        return self._decode(parsed)
+
+    def _decode(self, data: bytes) -> tuple[Any, ...]:
         # Decode the data as the JSON body of an HTTP request that has no path values and no query string.
         arguments = self.codec.arguments((), "", data, (JSON, ""))
         self._field_names.check(data)
