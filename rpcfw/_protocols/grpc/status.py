@@ -8,7 +8,7 @@ import json
 import math
 import re
 import string
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
@@ -32,6 +32,10 @@ _DOMAIN: Final = "rpcfw"
 _UNESCAPED: Final = string.punctuation.replace("%", "") + " "
 _MAX_MESSAGE_BYTES: Final = 2048
 """gRPC clients reject more than 8 KiB of trailers by default, and the message is sent twice."""
+_TRAILER_ROOM_BYTES: Final = 8192 - 320
+"""What a default client accepts, besides the standard headers of a failed call."""
+_FIELD_OVERHEAD_BYTES: Final = 32
+"""What HTTP/2 adds to the size of each header."""
 _MAX_DETAILS_BYTES: Final = 40_000
 """Clients that use libnghttp2 close the whole connection if one header exceeds 64 KiB. Base64 adds a third to the size.
 
@@ -46,31 +50,43 @@ class GrpcStatus(NamedTuple):
     Attributes:
         details: Protobuf messages, each as its full type name and its serialized form.
         is_rich: Whether to send a google.rpc.Status even if it has no details.
+        may_fill_trailers: Whether the message may use all the room that the other trailers leave.
     """
 
     code: Code
     message: str
     details: Sequence[tuple[str, bytes]] = ()
     is_rich: bool = False
+    may_fill_trailers: bool = False
 
-    def trailers(self) -> list[tuple[str, str]]:
-        """Return the gRPC trailers for this status."""
+    def trailers(self, others: Iterable[tuple[str, str]] = ()) -> list[tuple[str, str]]:
+        """Return the gRPC trailers for this status, given the other trailers of the response."""
         if sum(len(TYPE_PREFIX + name) + len(data) for name, data in self.details) > _MAX_DETAILS_BYTES:
             note = f"the error details are too large for gRPC, which allows {_MAX_DETAILS_BYTES:,} bytes"
             return GrpcStatus(self.code, f"{self.message[:200]} ({note})").trailers()
-        message = self.message.encode(errors="backslashreplace")[:_MAX_MESSAGE_BYTES].decode(errors="ignore")
-        if len(quoted := quote(message, _UNESCAPED)) > _MAX_MESSAGE_BYTES:
+        limit = self._message_limit(others)
+        message = self.message.encode(errors="backslashreplace")[:limit].decode(errors="ignore")
+        if len(quoted := quote(message, _UNESCAPED)) > limit:
             # Percent-encoding has made the text too long. Cut it without splitting an escape or a UTF-8 character.
-            shortened = re.sub("%.?$", "", quoted[: _MAX_MESSAGE_BYTES - len("...")])
+            shortened = re.sub("%.?$", "", quoted[: limit - len("...")])
             message = unquote(shortened, errors="ignore") + "..."
             quoted = quote(message, _UNESCAPED)
-        if quoted[:1] == " " or quoted[-1:] == " ":  # not allowed at the ends of a header
-            quoted = quoted.replace(" ", "%20")
+        quoted = re.sub("^ | $", "%20", quoted)  # a space is not allowed at the ends of a header
         trailers = [("grpc-status", str(self.code.value)), ("grpc-message", quoted)]
         if self.details or self.is_rich:
             status = status_pb2.Status(code=self.code, message=message, details=map(_as_any, self.details))
             trailers.append(("grpc-status-details-bin", encode_base64(status.SerializeToString())))
         return trailers
+
+    def _message_limit(self, others: Iterable[tuple[str, str]]) -> int:
+        if not self.may_fill_trailers:
+            return _MAX_MESSAGE_BYTES
+        room = _TRAILER_ROOM_BYTES - sum(len(name + value) + _FIELD_OVERHEAD_BYTES for name, value in others)
+        if self.details or self.is_rich:
+            name, value = GrpcStatus(self.code, "", self.details, is_rich=True).trailers()[-1]
+            room -= len(name + value) + _FIELD_OVERHEAD_BYTES
+            room = room * 3 // 7  # the second copy of the message is base64, which takes 4 bytes for 3
+        return max(room, _MAX_MESSAGE_BYTES)
 
 
 def encode_base64(data: bytes) -> str:

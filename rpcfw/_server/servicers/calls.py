@@ -14,6 +14,8 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, I
 from concurrent.futures import Executor
 from typing import Any
 
+from google.protobuf.message import Message
+
 from rpcfw._core.call_scope import call_thread, passed_guards
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import CallKind, MethodSpec, is_async
@@ -82,7 +84,7 @@ class ServicerMethod:
                     await changed.next_change()
                     continue
                 response, sent = pending[0]
-                yield response
+                yield self._as_declared(response)
                 pending.popleft()
                 _complete_after(turns, sent)
             task.result()
@@ -113,12 +115,17 @@ class ServicerMethod:
         if context._tracks_entry:
             _report_entry(context)
         if status is None:
-            return task.result()
+            return self._as_declared(task.result())
         if failure is not None and not self._is_expected(failure, context):
             counting_repeats(logger, self._spec.path, failure).error(
                 "%s: the servicer raised an exception", self._spec.path, exc_info=failure
             )
         raise status
+
+    def _as_declared(self, response: Any) -> Any:
+        """Replace an empty message of another class with the default response. Both are zero bytes on the wire."""
+        is_other_class = type(response) is not self._spec.result and isinstance(response, Message)
+        return self._spec.result() if is_other_class and not response.SerializePartialToString() else response
 
     def _is_expected(self, failure: BaseException, context: ServicerContext) -> bool:
         """Return whether an exception only reports that the call has failed, so that it need not be logged."""

@@ -394,6 +394,8 @@ class ServicerContext:
         explains_failure = message and failure is not None and not isinstance(failure, RpcError)
         if not (number or self._first_abort or explains_failure):
             return None
+        if isinstance(call := self._call.server_context, GrpcCall):
+            call.has_servicer_status = True
         details = status_pb2.Status.FromString(dict(pairs).get(_DETAILS_TRAILER, b"")).details
         code = Code(number or Code.UNKNOWN)
         if _DETAILS_TRAILER in dict(pairs):

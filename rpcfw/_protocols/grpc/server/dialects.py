@@ -98,7 +98,7 @@ class GrpcDialect:
     def end(self, exchange: Exchange, status: GrpcStatus | None, trailers: Headers) -> None:
         """End the response. `status` is None if the call succeeded."""
         stream: Any = exchange
-        encoded = encode_headers([*(_OK if status is None else status.trailers()), *trailers])
+        encoded = encode_headers([*(_OK if status is None else status.trailers(trailers)), *trailers])
         # `send` takes headers, data and trailers. Any trailers other than None end the response, even `()`.
         if exchange.started:
             stream.send(None, b"", encoded)
@@ -120,7 +120,7 @@ class Web(GrpcDialect):
         exchange.end()
 
     def _last_message(self, status: GrpcStatus | None, trailers: Headers) -> bytes:
-        every = (*(_OK if status is None else status.trailers()), *trailers)
+        every = (*(_OK if status is None else status.trailers(trailers)), *trailers)
         data = "".join(f"{name}: {value}\r\n" for name, value in every).encode()
         return pack_prefix(_WEB_TRAILERS, len(data)) + data
 
