@@ -29,6 +29,7 @@ from rpcfw._core.codec.common.core_schemas import (
     nested_schemas,
 )
 from rpcfw._core.codec.common.functions import Convert
+from rpcfw._core.codec.common.validators import NOT_SCHEMAS, build_validator, keeping_names
 from rpcfw._core.hints.shape import is_pydantic_dataclass
 from rpcfw._core.tree import Node, per_node
 
@@ -37,16 +38,15 @@ if TYPE_CHECKING:
     from pydantic_core import SchemaValidator
 
 _COLLECTIONS = ("list", "tuple", "set", "frozenset", "dict")
-_ITERATED = ("list", "tuple", "set", "frozenset", "named-tuple")
-_NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "members")
-"""The keys of a core schema whose values `_SchemaCopy` keeps as they are."""
+# Before pydantic 2.14, a named tuple is a "call" of its class, and its fields are the "arguments".
+_ITERATED = ("list", "tuple", "set", "frozenset", "named-tuple", "call")
 _WRAPPERS = ("definitions", "default", "function-after")
 """The types that pass their input to an inner schema unchanged."""
 _NOT_MAPS = ("none", "bool", "int", "float", "str", "bytes", "literal", "list", "tuple")
 """The types that never accept a dict, so they cannot compete with the models in a union."""
 _ANY_MEMBER = "any"
 """The label of the fallback for a value without a known tag, which tries all members of the union."""
-_RECORDS = ("model-fields", "dataclass-args", "typed-dict", "named-tuple")
+_RECORDS = ("model-fields", "dataclass-args", "typed-dict", "named-tuple", "arguments")
 """The types that have fields."""
 _REJECTING_MISSING = (
     *_COLLECTIONS,
@@ -102,7 +102,7 @@ def _copy_of(node: Node) -> _SchemaCopy:
 
 def python_validator(node: Node) -> Callable[..., Any]:
     """Return a replacement for the `validate_python` method of a type's pydantic validator."""
-    return _copy_of(node).build().validate_python
+    return keeping_names(_copy_of(node).build().validate_python)
 
 
 def guarded_validator(node: Node, guard: Convert, *, reads_dicts: bool) -> Callable[..., Any] | None:
@@ -115,7 +115,7 @@ def guarded_validator(node: Node, guard: Convert, *, reads_dicts: bool) -> Calla
     # If a model has its own `__init__`, pydantic passes a dict to that method, which runs the original validator
     # without the guard. Such a model makes `limits_all_errors` false.
     is_guarded = copy.limits_all_errors if reads_dicts else copy.is_copyable
-    return copy.build().validate_python if is_guarded else None
+    return keeping_names(copy.build().validate_python) if is_guarded else None
 
 
 def adapter_validator(adapter: TypeAdapter[Any]) -> Convert:
@@ -245,11 +245,8 @@ class _SchemaCopy:
 
     def build(self) -> SchemaValidator:
         """Return a validator for the copy, or the original validator if they would be the same."""
-        from pydantic_core import SchemaValidator
-
         if self._needs_build:
-            # By default, pydantic would reuse the original validator of each model instead of reading the copy.
-            self._validator = SchemaValidator(self._schema, self._config, _use_prebuilt=False)
+            self._validator = build_validator(self._schema, self._config)
             self._needs_build = False
         validator: SchemaValidator = self._validator
         return validator
@@ -271,7 +268,7 @@ class _SchemaCopy:
                 return schema
         config = schema.get("config", config)
         copy = {
-            key: part if key in _NOT_SCHEMAS else self._copied(part, config) for key, part in schema.items()
+            key: part if key in NOT_SCHEMAS else self._copied(part, config) for key, part in schema.items()
         }
         return self._adjusted(copy, config)
 
