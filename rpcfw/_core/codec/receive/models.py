@@ -411,6 +411,10 @@ class _ModelInput(Walker):
 
     def _table(self, node: Model) -> Convert:
         """Return a function that validates the columns in a table's data, which its constructor stores unchecked."""
+        if "__mapper__" in vars(node.cls):  # the model of another ORM may have a `__table__` too
+            from rpcfw._core.codec.receive.columns import convert_when_saved
+
+            convert_when_saved(node)
         columns = _columns_model(node)
         # If a validator reads the raw input of the table or of an enclosing model, a Decimal column may still hold a
         # float such as 2.0. `_DEFERRED_JSON` preserves the digits of that float.
