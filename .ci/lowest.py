@@ -1,7 +1,7 @@
 """Run pytest with the lowest declared version of each dependency: ``lowest.py [PYTEST_ARGUMENTS]``.
 
-The library's dependencies and those of the extra ``all`` are pinned to their lower bounds in .venv-lowest. Test
-tools and indirect dependencies get the newest versions that these pins allow.
+The library's dependencies and those of the extras ``all`` and ``cli`` are pinned to their lower bounds in
+.venv-lowest. Test tools and indirect dependencies get the newest versions that these pins allow.
 """
 
 from __future__ import annotations
@@ -37,9 +37,11 @@ def requirements(project: dict[str, Any], declared: list[str]) -> Iterator[str]:
 def lower_bounds(project: dict[str, Any]) -> dict[str, str]:
     """Return the lower bound of each dependency, except those in `EXCEPTIONS`."""
     bounds: dict[str, str] = {}
-    for requirement in requirements(project, [*project["dependencies"], "rpcfw[all]"]):
+    for requirement in requirements(project, ["rpcfw[all,cli]", *project["dependencies"]]):
         name = re.split(r"[^\w.-]", requirement)[0]
         if name in EXCEPTIONS:
+            continue
+        if requirement in bounds:  # a bare name, whose bound is in an extra
             continue
         if not (bound := re.search(r"[>=~]=([\d.]+)", requirement.partition(";")[0])):
             sys.exit(f"{requirement} has no lower bound. Add one in pyproject.toml.")

@@ -164,6 +164,7 @@ def generate_from_proto(
         CodegenError: If a file cannot be read or compiled.
     """
     require_protobuf("grpc_tools")
+    require_protobuf("google.api")
     from rpcfw_codegen.proto.leftovers import PACKAGE_TEXT, leftover_modules, source_folders
     from rpcfw_codegen.proto.modules import python_modules
     from rpcfw_codegen.proto.protoc import compile_files, import_roots

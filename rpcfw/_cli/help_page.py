@@ -111,7 +111,7 @@ def _report_usage_error(error: Any, *, as_json: bool) -> NoReturn:
         with reporting():  # ignores a closed pipe
             typer.echo(error.format_message())
         raise SystemExit(Exit.USAGE)
-    message = error.format_message().removesuffix(".")
+    message = _usage_message(error).removesuffix(".")
     message = f"{message[:1].lower()}{message[1:]}"
     if as_json:
         say(to_json({"error": "UsageError", "message": message}))
@@ -122,6 +122,13 @@ def _report_usage_error(error: Any, *, as_json: bool) -> NoReturn:
     raise SystemExit(Exit.USAGE)
 
 
+def _usage_message(error: Any) -> str:
+    """Return the text of a usage error. Some versions of Typer garble the suggestions for an unknown option."""
+    if type(error).__name__ == "NoSuchOption" and error.possibilities:
+        return f"No such option: {error.option_name} (Possible options: {', '.join(sorted(error.possibilities))})"
+    return str(error.format_message())
+
+
 def _page(command: Any, ctx: Any) -> Iterator[str]:
     width = min(shutil.get_terminal_size().columns, _MAX_WIDTH)
     yield f"{_strong('Usage:')} {ctx.command_path} {' '.join(command.collect_usage_pieces(ctx))}"
@@ -129,7 +136,8 @@ def _page(command: Any, ctx: Any) -> Iterator[str]:
     sections: dict[str, list[tuple[str, str]]] = {}
     for parameter in command.get_params(ctx):
         if not parameter.hidden:
-            title = parameter.rich_help_panel or ("Arguments" if _is_argument(parameter) else "Options")
+            panel = getattr(parameter, "rich_help_panel", None)  # Click's own --help option has none
+            title = panel or ("Arguments" if _is_argument(parameter) else "Options")
             sections.setdefault(title, []).append((_name(parameter), _description(parameter)))
     subcommands = command.list_commands(ctx) if isinstance(command, TyperGroup) else []
     for name in subcommands:

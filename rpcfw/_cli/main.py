@@ -7,6 +7,7 @@ import functools
 import gc
 import io
 import pkgutil
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any
@@ -17,6 +18,7 @@ import rpcfw
 from rpcfw._cli.help_page import EXIT_CODES, EXIT_CODES_SHORT, Command, Group
 from rpcfw._core.speedups import FORM
 
+_MIN_TYPER = "0.20"
 _ABOUT = "Run, call, inspect and benchmark typed Python RPC services."
 _COMMANDS = {
     "run": "servers:run",
@@ -80,9 +82,9 @@ app = typer.Typer(
     help=f"{_ABOUT}\n\n{EXIT_CODES}\n\nResults go to stdout, everything else to stderr. "
     "For examples, run rpcfw COMMAND --help.",
     no_args_is_help=True,
-    pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
+app.pretty_exceptions_enable = False  # an old Typer would reject the argument before `_check_typer` runs
 
 
 def _version(wanted: bool) -> None:
@@ -100,8 +102,22 @@ def options(
     """Define the global options of the `rpcfw` command."""
 
 
+def _release(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
+
+
+def _check_typer() -> None:
+    """Exit if Typer is too old. rpcfw installs with any version, because the library does not use Typer."""
+    if _release(typer.__version__) < _release(_MIN_TYPER):
+        sys.exit(
+            f"error: the rpcfw command requires typer>={_MIN_TYPER}, but {typer.__version__} is installed; "
+            "run: pip install 'rpcfw[cli]'"
+        )
+
+
 def main() -> None:
     """Run the `rpcfw` console script."""
+    _check_typer()
     if isinstance(sys.stdout, io.TextIOWrapper):  # escape characters that the locale lacks instead of failing
         sys.stdout.reconfigure(errors="backslashreplace")
     thresholds = gc.get_threshold()

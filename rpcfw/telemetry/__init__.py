@@ -42,7 +42,7 @@ _OPTIONAL = {
     "OpenTelemetryMetrics": (
         "rpcfw.telemetry.opentelemetry_metrics",
         "opentelemetry",
-        "pip install opentelemetry-sdk",
+        "pip install 'rpcfw[tracing]' opentelemetry-sdk",
     ),
     # msgspec is always installed. This entry only defers the import, which loads the server.
     "Statistics": ("rpcfw.telemetry.statistics", "msgspec", "pip install rpcfw"),

@@ -11,32 +11,38 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Literal
 
-import sqlalchemy.exc
-from sqlalchemy import (
-    BigInteger,
-    Column,
-    Index,
-    Integer,
-    LargeBinary,
-    MetaData,
-    String,
-    Table,
-    Text,
-    event,
-    text,
-)
-from sqlalchemy.dialects import mysql
-from sqlalchemy.engine import ExceptionContext, make_url
-from sqlalchemy.exc import DBAPIError
-from sqlalchemy.ext.asyncio import (
-    AsyncConnection,
-    AsyncEngine,
-    AsyncSession,
-    async_sessionmaker,
-    create_async_engine,
-)
-from sqlalchemy.orm import Session
-from sqlalchemy.util import greenlet_spawn
+try:
+    import sqlalchemy.exc
+    from sqlalchemy import (
+        BigInteger,
+        Column,
+        Index,
+        Integer,
+        LargeBinary,
+        MetaData,
+        String,
+        Table,
+        Text,
+        event,
+        text,
+    )
+    from sqlalchemy.dialects import mysql
+    from sqlalchemy.engine import ExceptionContext, make_url
+    from sqlalchemy.exc import DBAPIError
+    from sqlalchemy.ext.asyncio import (
+        AsyncConnection,
+        AsyncEngine,
+        AsyncSession,
+        async_sessionmaker,
+        create_async_engine,
+    )
+    from sqlalchemy.orm import Session
+    from sqlalchemy.util import greenlet_spawn
+except ImportError as missing:
+    raise ModuleNotFoundError(
+        "SqlAlchemyStore requires SQLAlchemy 2 with asyncio support; run: pip install 'rpcfw[transactions]'",
+        name=missing.name,
+    ) from missing
 
 from rpcfw._core import interface as _interface  # noqa: F401  # loads the package before its submodule
 from rpcfw._core.interface.dependencies import warn_once
@@ -655,7 +661,14 @@ def _create_engine(url: str) -> AsyncEngine:
     pool = {} if parsed.get_backend_name() == "sqlite" else {"pool_size": 15, "max_overflow": 0}
     # `hide_parameters` keeps stored arguments, which may be secret, out of error messages. `pool_recycle` replaces
     # connections before the server closes them as idle, which MariaDB does after eight hours.
-    engine = create_async_engine(parsed, hide_parameters=True, pool_recycle=3600, **pool)
+    try:
+        engine = create_async_engine(parsed, hide_parameters=True, pool_recycle=3600, **pool)
+    except ModuleNotFoundError as error:
+        if parsed.drivername not in _DRIVERS.values():
+            raise
+        raise ModuleNotFoundError(
+            f"this database requires {error.name}; run: pip install 'rpcfw[transactions]'", name=error.name
+        ) from error
     if engine.dialect.name == "sqlite":
 
         @event.listens_for(engine.sync_engine, "connect")
