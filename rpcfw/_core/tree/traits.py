@@ -11,7 +11,7 @@ Most functions look at one node. Pass one to `Node.holds` to ask about everythin
 from __future__ import annotations
 
 import datetime
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from rpcfw._core.custom_types import ArrayType, MessageType
@@ -205,11 +205,23 @@ def holds_encoded(node: Node) -> bool:
     return node.holds(has_encoding, Reach.OUTSIDE_MODELS) or node.holds(serializers_of, Reach.OUTSIDE_MODELS)
 
 
+def is_iterable(node: Node) -> bool:
+    """Return whether a type is `Iterable`, for which pydantic creates an iterator."""
+    return node.cls is Iterable
+
+
+def has_excluded_fields(node: Node) -> bool:
+    """Return whether a type is a model in which a field has ``exclude=True``."""
+    return isinstance(node, Model) and any(field.is_excluded for field in node.fields)
+
+
 def holds_messages(node: Node) -> bool:
     """Return whether a type contains a part that may need conversion before it is sent.
 
-    Besides classes with fields, this includes remote references, custom types, serializers and encoded types.
+    Besides classes with fields, this includes references, custom types, iterables, serializers and encoded types.
     """
+    if node.holds(is_iterable):
+        return True
     return node.holds(Record) or node.holds(Reference) or node.holds(Custom) or holds_encoded(node)
 
 

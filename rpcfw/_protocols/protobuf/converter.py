@@ -105,6 +105,8 @@ class Direction:
 
     def omits(self, member: RecordField) -> bool:
         """Return whether a model's field is absent if it is unset and has its default."""
+        if member.has_loose_default:
+            return True
         return self.omits_defaults and member.default is not None and _is_built_in(member.default())
 
 
@@ -317,6 +319,9 @@ class Converter:
         # protobuf's map keys can only be strings, integers or booleans, so other keys are sent as text.
         if form.parts[0].kind in ("str", "any") and self._plain:
             write_key = _unmarked
+        elif form.parts[0].kind == "union":
+            write_key = _write_union_key
+            read_key = _read_union_key
         elif form.parts[0].kind == "float":
             write_key = repr
             read_key = float
@@ -403,6 +408,23 @@ def _created(cls: Any, fields: dict[str, Any]) -> Any:
         return fields if type(fields) is cls else cls(**fields)
     except (TypeError, ValueError) as error:
         raise located(cls.DESCRIPTOR, fields) or error from None
+
+
+def _write_union_key(key: Any) -> str:
+    """Return a key as JSON, so that 1 differs from "1". Text that cannot be mistaken for JSON has no quotes."""
+    key = msgspec.to_builtins(key)
+    is_unambiguous = type(key) is str and _read_union_key(key) == key
+    return key if is_unambiguous else msgspec.json.encode(key).decode()
+
+
+def _read_union_key(text: str) -> Any:
+    try:
+        return _decode_scalar(text)
+    except msgspec.DecodeError:
+        return text
+
+
+_decode_scalar: Convert = msgspec.json.Decoder(bool | int | float | str | None).decode
 
 
 def _unmarked(key: Any) -> Any:

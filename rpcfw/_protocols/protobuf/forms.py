@@ -20,6 +20,7 @@ from typing import Any
 from rpcfw._core.custom_types import MessageType
 from rpcfw._core.hints.shape import UNKNOWN, Shape
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter
+from rpcfw._core.interface.describer import fields_with_loose_defaults
 from rpcfw._core.interface.refusals import label
 from rpcfw._core.tree import (
     Anything,
@@ -143,6 +144,7 @@ class RecordField:
         default: Returns the value of an absent field. It is None if the field is required.
         is_nullable: Whether None is sent by omitting the field. `form` then does not include None.
         needs_presence: Whether an absent field differs from a field with protobuf's zero value.
+        has_loose_default: Whether the default has another type than the field, so that it cannot be written.
     """
 
     name: str
@@ -150,6 +152,7 @@ class RecordField:
     default: Callable[[], Any] | None = None
     is_nullable: bool = False
     needs_presence: bool = False
+    has_loose_default: bool = False
 
     @property
     def is_required(self) -> bool:
@@ -355,7 +358,10 @@ class Forms:
         may_call_factories = record.class_kind == "dataclass" and not is_validated
         for field in record.fields:
             factory = field.factory if may_call_factories else None
-            form.members.append(self._member(field, context.in_field(record, field), factory))
+            member = self._member(field, context.in_field(record, field), factory)
+            if field.name in fields_with_loose_defaults(record):
+                member = dataclasses.replace(member, needs_presence=True, has_loose_default=True)
+            form.members.append(member)
             form.needs_validation |= field.may_be_absent
         return form
 

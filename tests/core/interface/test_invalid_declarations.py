@@ -650,16 +650,17 @@ MISTAKES = {
         "Shop.fetch: in the result: Basket cannot be serialized: field 'x' is an InitVar, which is not "
         "stored on the instance; make it a regular field",
     ),
-    "a pydantic model with an excluded field": (
+    "a pydantic dataclass with an excluded field": (
         """
-        class Basket(pydantic.BaseModel):
+        @pydantic.dataclasses.dataclass
+        class Basket:
             where: int = pydantic.Field(exclude=True)
         @service
         class Shop:
             async def fetch(self) -> Basket: ...
         """,
-        "Shop.fetch: in the result: Basket cannot be serialized: field 'where' has exclude=True, which is not "
-        "supported because every field is serialized; remove the field",
+        "Shop.fetch: in the result: Basket cannot be serialized: exclude=True is not supported in a dataclass; "
+        "use a pydantic.BaseModel",
     ),
     "a pydantic model that is not complete": (
         """

@@ -10,11 +10,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import ClassVar
 
 from rpcfw._core.codec.common.errors import PlacedError, mismatch
-from rpcfw._core.codec.common.functions import Convert, at, on_first_use, same
+from rpcfw._core.codec.common.functions import Convert, at, on_first_use, same, then
+from rpcfw._core.codec.common.iterables import Reiterable, keep_items
 from rpcfw._core.codec.common.marks import PREFIX
 from rpcfw._core.tree import Entries, Items, Node, Positions, Record, TypedField, Union
 from rpcfw._core.tree.built_ins import SCALARS, items_of
 from rpcfw._core.tree.members import selector_of
+from rpcfw._core.tree.traits import is_iterable
 
 
 class Walker:
@@ -43,6 +45,8 @@ class Walker:
         match node:
             case Union():
                 return self.union(node)
+            case Record() if node.holds(is_iterable):
+                return then(keep_items, self.record(node))
             case Record():
                 return self.record(node)
             case Entries():
@@ -119,7 +123,7 @@ class Walker:
     def items(self, node: Items) -> Convert:
         """Return the function for a list, a set or a tuple of any length."""
         convert = self.of(node.item)
-        container = self.container(node.container)
+        container = self.container(Reiterable if is_iterable(node) else node.container)
 
         def convert_items(value: object) -> object:
             items = value if type(value) is list else items_of(value)

@@ -21,7 +21,7 @@ from rpcfw._core.tree.unions import named_member
 
 RECORDS = ("model-fields", "typed-dict", "dataclass-args")
 ANY: Schema = {"type": "any"}
-_SEQUENCES = ("list", "set", "frozenset", "tuple")
+_SEQUENCES = ("list", "set", "frozenset", "tuple", "generator")
 
 
 class SchemaWalker:

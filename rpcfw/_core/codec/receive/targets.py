@@ -18,6 +18,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable
+from types import GenericAlias
 from typing import Any, ClassVar, NamedTuple, NotRequired, TypedDict
 
 import msgspec
@@ -46,7 +47,7 @@ from rpcfw._core.tree import (
 )
 from rpcfw._core.tree.members import DataclassChooser, selector_of
 from rpcfw._core.tree.reader import rewritten
-from rpcfw._core.tree.traits import is_foreign, may_arrive_as_other_type
+from rpcfw._core.tree.traits import is_foreign, is_iterable, may_arrive_as_other_type
 from rpcfw._core.tree.unions import is_untagged, joins_dataclasses
 
 _MAX_EXPANDED_REFERENCES = 64
@@ -151,6 +152,7 @@ def _needs_substitute(node: Node) -> bool:
         raise TypeError(node.problem)
     return (
         is_substituted(node)
+        or is_iterable(node)
         or has_constraints(node)
         or (_is_plain_class(node) and not is_as_written(node.cls))
     )
@@ -247,6 +249,8 @@ class _Builder(Walker):
             return _adapted(node)
         if _is_finished_by_hook(node):
             return _placeholder(node, _reader_of(node))
+        if is_iterable(node) and not node.wrapped:  # the enclosing model turns the list into an iterator
+            return GenericAlias(list, self.target(node.children[0], aliases))
         if isinstance(node, Record) and not node.wrapped:
             return self._copy(node)
         if node.is_alias and aliases.count(node) >= _levels_of(node):

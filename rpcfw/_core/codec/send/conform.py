@@ -23,6 +23,7 @@ from rpcfw._core.codec.common.core_schemas import adapter_of
 from rpcfw._core.codec.common.errors import PlacedError, mismatch
 from rpcfw._core.codec.common.functions import Convert, at, same, then
 from rpcfw._core.codec.common.instances import blank, construct
+from rpcfw._core.codec.common.iterables import keep_items
 from rpcfw._core.codec.common.marks import without_marks
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.receive.constraints import with_validators
@@ -40,7 +41,7 @@ from rpcfw._core.codec.send.stand_ins import (
     given_fields,
     reject_unrelated,
 )
-from rpcfw._core.hints.shape import REQUIRED, class_kind_of
+from rpcfw._core.hints.shape import REQUIRED, UNKNOWN, class_kind_of
 from rpcfw._core.tree import (
     Anything,
     Choice,
@@ -69,6 +70,7 @@ from rpcfw._core.tree.traits import (
     holds_secrets,
     is_array,
     is_encoded,
+    is_iterable,
     is_secret,
     is_table,
 )
@@ -279,7 +281,13 @@ class _Conformer(Walker):
             and not is_table(owner)  # its constructor runs no validators
         ):
             return same
-        return self.of(field.node)
+        convert = self.of(field.node)
+        has_constant = (
+            field.default is not None and field.default is not REQUIRED and field.default is not UNKNOWN
+        )
+        if isinstance(owner, Model) and has_constant and convert is not same:
+            return _keeping_default(field.default, convert)
+        return convert
 
     def record(self, node: Record) -> Convert:
         field_converters = self._trusted_fields(node)
@@ -306,7 +314,9 @@ class _Conformer(Walker):
     def _trusted_fields(self, node: Record) -> _Converters:
         """Return the converters for the fields of an existing instance, except for fields that need none."""
         trusting = dataclasses.replace(self, validates=False)
-        converters = {field.attribute: trusting.field(node, field) for field in node.fields}
+        converters = {
+            field.attribute: trusting.field(node, field) for field in node.fields if not field.is_excluded
+        }
         return {name: convert for name, convert in converters.items() if convert is not same}
 
     def _stand_in_converter(self, node: Record) -> Convert:
@@ -336,9 +346,25 @@ class _Conformer(Walker):
         return create
 
 
+def _keeping_default(default: object, convert: Convert) -> Convert:
+    """Wrap the converter of a model's field, so that it accepts a default of another type, as pydantic does."""
+
+    def convert_or_keep(value: object) -> object:
+        try:
+            return convert(value)
+        except PlacedError:
+            if type(value) is type(default) and value == default:
+                return value
+            raise
+
+    return convert_or_keep
+
+
 def _pydantic_dataclass_maker(node: PydanticClass, field_converters: _Converters) -> Convert:
     """Return a function that converts a value to exactly a pydantic dataclass."""
     from_stand_in = then(_ModelData().of(node), explained(node, validator_of(node)))
+    if node.holds(is_iterable):
+        from_stand_in = then(from_stand_in, keep_items)
 
     def create(value: object) -> object:
         if not isinstance(value, node.cls):
@@ -412,6 +438,7 @@ class _ModelMaker:
         self._node = node
         self._field_converters = field_converters
         self._validating = validating
+        self._holds_iterables = node.holds(is_iterable)
         self._names = dict.fromkeys(field.name for field in node.fields).keys()
         self._generic_origin = node.cls.__pydantic_generic_metadata__["origin"]
         self._as_input = _ModelData().of(node)
@@ -435,6 +462,8 @@ class _ModelMaker:
             if _needs_from_attributes(self._node, value)
             else self._from_data(value)
         )
+        if self._holds_iterables:
+            keep_items(created)
         copy_unset(value, created)
         return self._copy(cls, created, self._field_converters) if self._field_converters else created
 

@@ -19,6 +19,7 @@ from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.speedups.choice import records
 from rpcfw._core.tree import Choice, Entries, Items, Node, Positions, Record, TypedField, Union
 from rpcfw._core.tree.built_ins import SCALARS
+from rpcfw._core.tree.traits import is_iterable
 
 # The kinds of rule, with their details. The numbers must match exact.h.
 ITEMS: Final = 0
@@ -167,7 +168,9 @@ class Builder:
 
     def of(self, node: Node, policy: Policy) -> Expected:
         """Return what a policy expects of a type. The result is incomplete until `expectation` returns."""
-        if policy.is_open(node):
+        if is_iterable(node):  # an encoder would exhaust the iterator, so it is always converted
+            return {}
+        if policy.is_open(node) and not node.holds(is_iterable):
             return None
         rules: Rules | None = node.cache.get((Builder, policy), self.made.get((node, policy)))
         if rules is None:
@@ -214,6 +217,8 @@ def fill_record(
     attributes: list[tuple[str, Expected]] = []
     rules[node.cls] = (STORED if is_stored else ATTRIBUTES, attributes)
     for field in node.fields:
+        if field.is_excluded:
+            continue
         expected = of(field)
         if expected is not None or is_stored:
             # Python looks up an attribute faster if its name is interned.

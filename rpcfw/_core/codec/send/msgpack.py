@@ -12,7 +12,7 @@ import dataclasses
 import datetime
 import enum
 import functools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -49,7 +49,7 @@ from rpcfw._core.codec.send.records import (
 )
 from rpcfw._core.codec.send.rows import rows_converter
 from rpcfw._core.codec.send.serializers import serializer_of
-from rpcfw._core.codec.send.stand_ins import given_fields
+from rpcfw._core.codec.send.stand_ins import given_fields, is_revealing
 from rpcfw._core.custom_types import ArrayType
 from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree import (
@@ -72,10 +72,17 @@ from rpcfw._core.tree import (
 from rpcfw._core.tree.built_ins import SCALARS, items_of
 from rpcfw._core.tree.classes import decorators_of
 from rpcfw._core.tree.members import selector_of
-from rpcfw._core.tree.model_fields import is_native, mode_of_encoded, serializer_methods, written_fields
+from rpcfw._core.tree.model_fields import (
+    has_unset_default,
+    is_native,
+    mode_of_encoded,
+    serializer_methods,
+    written_fields,
+)
 from rpcfw._core.tree.reader import rewritten
 from rpcfw._core.tree.traits import (
     has_encoding,
+    has_excluded_fields,
     has_input_validator_note,
     holds_encoded,
     holds_messages,
@@ -291,6 +298,7 @@ class Reducer(Walker, Policy):
         needs_defaults = omits_defaults and self.purpose is not Purpose.SEND
         if (
             needs_defaults
+            or has_excluded_fields(node)
             or self._runs_serializer_methods(node)
             or self._stores_serialized_model(node)
             or self._reduces_extra(node)
@@ -335,6 +343,8 @@ class Reducer(Walker, Policy):
             return {field.name: self for field in node.fields if self.may_change(field.node)}
         checked = {}
         for field in node.fields:
+            if field.is_excluded:
+                continue
             pydantic_serializes = field.name in written_fields(node) and field.name not in bypassed
             if pydantic_serializes and holds_encoded(field.node) and not field.node.holds(Record):
                 continue  # pydantic encodes it, and it must not be encoded twice
@@ -474,6 +484,9 @@ class Reducer(Walker, Policy):
         # A model serializer writes the whole model, so its output cannot be reduced field by field.
         has_model_serializer = decorators_of(node.cls).model_serializers and not bypassed
         is_root = node.shape.is_wrapper
+        fields = {field.name: field for field in node.fields}
+        if node.holds(has_excluded_fields):
+            pack = self._with_excluded(node, pack, fields if has_model_serializer else serialized_by_pydantic)
 
         def reduce(value: Any) -> object:
             if needing_instances or not isinstance(value, node.cls):
@@ -489,7 +502,8 @@ class Reducer(Walker, Policy):
                             "" if is_root else f".{name}", convert, fields_by_name[name]
                         )
                 except PlacedError:
-                    if name not in serialized_by_pydantic:  # a serializer may return another type
+                    # A serializer's output and a default may have another type.
+                    if name not in serialized_by_pydantic and not has_unset_default(value, fields[name]):
                         raise
             if reduce_extra:
                 for name, extra in (value.__pydantic_extra__ or {}).items():
@@ -497,6 +511,46 @@ class Reducer(Walker, Policy):
             return fields_by_name["root"] if is_root else with_marks(value, fields_by_name)
 
         return reduce
+
+    def _with_excluded(self, node: Model, pack: Convert, serialized: Container[str]) -> Convert:
+        """Wrap the packer of a model, so that requests and stored copies keep its excluded fields.
+
+        `serialized` names the fields that pydantic writes, which drops the excluded fields of the models in them.
+        """
+        is_storing = self.purpose is not Purpose.SEND
+        excluded = [(field, self.of(field.node)) for field in node.fields if field.is_excluded]
+        at_risk = [
+            field.name
+            for field in node.fields
+            if field.name in serialized and not field.is_excluded and field.node.holds(has_excluded_fields)
+        ]
+
+        def pack_all(value: Any) -> object:
+            packed = pack(value)
+            if not (is_storing or is_revealing()):
+                return packed
+            if is_storing:
+                for name in at_risk:
+                    stored.reject_excluded(getattr(value, name, None))
+                if excluded and not isinstance(packed, dict):  # a model serializer may return any type
+                    stored.reject_excluded(value)
+            if not isinstance(packed, dict):
+                return packed
+            kept = {
+                field.name: at(f".{field.name}", convert, getattr(value, field.name))
+                for field, convert in excluded
+                if _has_own_value(node, field, value)
+            }
+            return packed | kept
+
+        return pack_all
+
+
+def _has_own_value(model: Model, field: TypedField, value: Any) -> bool:
+    """Return whether an excluded field has a value that the receiver would not create itself."""
+    if model.is_local(field):
+        return field.name in value.model_fields_set
+    return hasattr(value, field.name) and not has_unset_default(value, field)
 
 
 @per_node

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
+from rpcfw._core.codec.common.errors import PlacedError
 from rpcfw._core.codec.common.functions import Convert, on_first_use
 from rpcfw._core.codec.common.packing import encode_revealing, encode_value, packer_of
 from rpcfw._core.codec.receive.models import BUILT_IN
@@ -25,10 +26,16 @@ from rpcfw._core.codec.receive.targets import decoder_of
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import is_revealing
-from rpcfw._core.tree import Model, Node, Reach, TypedField, per_node
+from rpcfw._core.tree import Model, Node, Reach, Record, TypedField, node_of, per_node
 from rpcfw._core.tree.classes import changes_writers, decorators_of, has_validators, reads_input
-from rpcfw._core.tree.model_fields import is_conditional, is_plain_field, serializer_mode
-from rpcfw._core.tree.traits import has_input_validator_note, holds_secrets, is_open, runs_validators
+from rpcfw._core.tree.model_fields import is_conditional, is_plain_field, serializer_mode, written_fields
+from rpcfw._core.tree.traits import (
+    has_excluded_fields,
+    has_input_validator_note,
+    holds_secrets,
+    is_open,
+    runs_validators,
+)
 
 _MINUTE = datetime.timedelta(minutes=1)
 _reduced = ContextVar[dict[tuple[int, Model], tuple[object, object]] | None]("rpcfw_reduced", default=None)
@@ -63,6 +70,8 @@ def may_need_serializer(node: Node) -> bool:
 
 
 def _has_serializer(model: Model, field: TypedField) -> bool:
+    if field.name in written_fields(model) and field.node.holds(has_excluded_fields):
+        return True  # pydantic's own serializer would omit them
     model_serializers = decorators_of(model.cls).model_serializers
     return bool(model_serializers or serializer_mode(model, field) or is_conditional(model, field))
 
@@ -97,6 +106,23 @@ def _skippable_fields(model: Model) -> frozenset[str]:
         are_all_skippable = len(skippable) == len(model.fields)
         return frozenset(field.name for field in skippable) if are_all_skippable else frozenset()
     return frozenset(field.name for field in skippable if serializer_mode(model, field))
+
+
+def reject_excluded(value: Any) -> None:
+    """Raise PlacedError if a value has an excluded field that is set. Call this before pydantic serializes it."""
+    node = node_of(type(value))
+    if isinstance(node, Record):
+        for field in node.fields:
+            if not field.is_excluded:
+                reject_excluded(getattr(value, field.attribute, None))
+            elif field.name in value.model_fields_set:
+                raise PlacedError(
+                    f"the excluded field {node.cls.__name__}.{field.name} would be lost, because a serializer writes "
+                    "its model; remove the serializer, or declare a model without the field"
+                )
+    elif isinstance(value, dict | list | tuple | set | frozenset):
+        for part in value.values() if isinstance(value, dict) else value:
+            reject_excluded(part)
 
 
 def _restorer(node: Node) -> Convert:
