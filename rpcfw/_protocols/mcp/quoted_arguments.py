@@ -1,6 +1,6 @@
 """Reads arguments that a client has sent as JSON text, such as "100" for a number.
 
-Several clients drop `anyOf` from a tool's schema, and then quote every optional argument. The model cannot correct that.
+Several clients drop `anyOf` from a tool's schema, and then quote every optional argument. A model cannot correct that.
 """
 
 from __future__ import annotations
