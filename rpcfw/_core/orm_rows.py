@@ -10,8 +10,10 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import rpcfw._core.codec  # noqa: F401  # before its submodules, or threads can deadlock
+from rpcfw._core.codec.send.undeclared import is_untyped
 from rpcfw._core.snapshot import ROW, Found, is_mapped
-from rpcfw._core.tree import Anything, Node, Record
+from rpcfw._core.tree import Node, Record
 
 
 class SavedRows(NamedTuple):
@@ -31,7 +33,7 @@ def may_keep_rows(node: Node) -> bool:
 
 
 def _is_row_or_any(node: Node) -> bool:
-    return isinstance(node, Anything) or (isinstance(node, Record) and is_mapped(node.cls))
+    return is_untyped(node) or (isinstance(node, Record) and is_mapped(node.cls))
 
 
 def mapped_rows(found: Found) -> list[Any]:

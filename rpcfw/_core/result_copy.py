@@ -19,7 +19,8 @@ import msgspec
 from rpcfw._core.codec import MessageError, json_encoder, plan_of
 from rpcfw._core.codec.common.arrays import receiving_arrays
 from rpcfw._core.codec.plan import in_one_buffer
-from rpcfw._core.codec.send.json import with_declared_scalars
+from rpcfw._core.codec.send.json import with_declared_scalars, with_untyped_json
+from rpcfw._core.codec.send.undeclared import is_untyped
 from rpcfw._core.hints import SETS
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Node, PydanticClass, Record, node_of, per_node
@@ -65,6 +66,21 @@ def encode_copy(declared: Any, result: Any) -> bytes:
                 "a copy would apply a serializer inside Json[...] twice; remove Json or the serializer"
             )
     return copy
+
+
+def encode_copy_for_json(declared: Any, result: Any, copy: bytes) -> bytes:
+    """Return the copy of a result to send as JSON, or empty bytes if its ordinary `copy` will do.
+
+    A model in an `Any` is decoded as a dict, so its aliases and computed fields must be applied before it is encoded.
+    """
+    node = node_of(declared)
+    if not node.holds(is_untyped):
+        return b""
+    try:
+        for_json = encode_copy(declared, with_untyped_json(node)(result))
+    except Exception:  # the reply reports a value that has no JSON
+        return b""
+    return b"" if for_json == copy else for_json
 
 
 def decode_copy(declared: Any, copy: bytes) -> Any:

@@ -24,12 +24,15 @@ class Outcome(msgspec.Struct, frozen=True):
         digest: A hash of the arguments, used to detect a key that is reused with different arguments. The check is
             skipped if the store does not return the hash.
         response: The encoded status and headers from `rpcfw.http.set_response` or from a grpcio servicer, if any.
+        result_for_json: Replaces `result` in a JSON response, unless it is empty. The models in its untyped parts have
+            their aliases and computed fields.
     """
 
     result: bytes = b""
     error: Exception | None = None
     digest: bytes = b""
     response: bytes = b""
+    result_for_json: bytes = b""
 
 
 def unknown(method: MethodSpec, why: str) -> Outcome:

@@ -80,6 +80,8 @@ def encode_outcome(method: MethodSpec, outcome: Outcome) -> bytes:
     fields: dict[str, Any] = {"digest": outcome.digest, "result": outcome.result}
     if outcome.response:
         fields["response"] = outcome.response
+    if outcome.result_for_json:  # release 0.5.0 ignores this key
+        fields["result_for_json"] = outcome.result_for_json
     error = outcome.error
     try:
         if isinstance(error, RpcError):
@@ -127,4 +129,10 @@ def decode_outcome(method: MethodSpec, data: bytes) -> Outcome:
     elif "declared" in fields:
         name, values = fields["declared"]
         error = codec_of(method, stored=True).errors[name].decode(values)
-    return Outcome(fields["result"], error, fields["digest"], fields.get("response", b""))
+    return Outcome(
+        fields["result"],
+        error,
+        fields["digest"],
+        fields.get("response", b""),
+        fields.get("result_for_json", b""),
+    )

@@ -138,7 +138,7 @@ class MemoryIdempotencyStore:
         if is_retry:
             self._running_retries -= 1
         outcomes = self._retry_outcomes if is_retry else self._first_outcomes
-        size = _ENTRY_BYTES + len(outcome.result) + len(outcome.response)
+        size = _ENTRY_BYTES + len(outcome.result) + len(outcome.response) + len(outcome.result_for_json)
         # The outcome of a retry must fit in the free space, because it cannot evict others.
         available_bytes = outcomes.max_bytes - outcomes.bytes if is_retry else outcomes.max_bytes
         if size > available_bytes:

@@ -36,20 +36,35 @@ from rpcfw._core.codec.send.conform import (
     writable_maker,
 )
 from rpcfw._core.codec.send.exact import (
+    FEW,
     FEW_ITEMS,
+    ITEMS,
+    OTHER_CLASSES,
+    VALUES,
     Builder,
     Expected,
     Policy,
+    Rule,
     Rules,
     expectation,
+    fill_record,
     has_class_defaults,
     if_exact,
+    is_exact,
+    never,
 )
 from rpcfw._core.codec.send.msgpack import Reducer
 from rpcfw._core.codec.send.records import fields_reader, record_writer
-from rpcfw._core.codec.send.rows import rows_converter
+from rpcfw._core.codec.send.rows import page_converter, rows_converter
 from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import given_fields
+from rpcfw._core.codec.send.undeclared import (
+    MessageReplacer,
+    fill_on_first_use,
+    is_untyped,
+    nesting_fields,
+    with_loaded_rows,
+)
 from rpcfw._core.custom_types import ArrayType, MessageType, custom_of
 from rpcfw._core.custom_types.arrays import to_lists
 from rpcfw._core.hints.shape import class_kind_of
@@ -71,7 +86,8 @@ from rpcfw._core.tree import (
     per_node,
 )
 from rpcfw._core.tree.built_ins import SCALARS
-from rpcfw._core.tree.classes import is_sent_as_text
+from rpcfw._core.tree.classes import is_sent_as_text, per_class
+from rpcfw._core.tree.model_fields import writes_own_classes
 from rpcfw._core.tree.traits import (
     holds_messages,
     is_encoded,
@@ -87,6 +103,7 @@ from rpcfw._core.tree.traits import (
 
 _NOT_FINITE = "JSON cannot represent NaN or infinity; return None instead, or request msgpack"
 _BATCH_ROWS = 64
+_SCHEMA_HOOK = "__get_pydantic_core_schema__"
 _IS_FINITE: Rules = {float: math.isfinite, decimal.Decimal: decimal.Decimal.is_finite}
 
 
@@ -95,7 +112,43 @@ def _write_foreign(value: object) -> object:
     serializer = getattr(type(value), "__pydantic_serializer__", None)
     if serializer is None:
         return pack_foreign(value)
-    return msgspec.Raw(serializer.to_json(value, by_alias=True))
+    return msgspec.Raw(serializer.to_json(with_loaded_rows(value), by_alias=True))
+
+
+def _is_not_model_list(items: list[object]) -> bool:
+    return len(items) <= FEW or not hasattr(type(items[0]), "__pydantic_validator__")
+
+
+_WITHOUT_MODEL_LISTS: Rules = {list: _is_not_model_list, OTHER_CLASSES: None}
+_WITHOUT_MODEL_LISTS[dict] = (VALUES, _WITHOUT_MODEL_LISTS)
+
+
+def _encode_envelope(value: Any) -> bytes:
+    """Encode a value such as ``{"items": rows}``, with one call of pydantic for each long list of one model."""
+    if is_exact(_WITHOUT_MODEL_LISTS, value):
+        return _encode_finite(value)
+    if type(value) is dict:
+        pieces = [b"{"]
+        for key, part in value.copy().items():
+            label = encode_json({key: 0}).removeprefix(b"{").removesuffix(b"0}")  # a key may be a number
+            pieces += (label, _encode_envelope(part), b",")
+        pieces[-1] = b"}"
+        return b"".join(pieces)
+    cls: Any = type(value[0])
+    # msgspec writes a pydantic dataclass itself.
+    if dataclasses.is_dataclass(cls) or not is_exact({list: (ITEMS, {cls: None})}, value):
+        return _encode_finite(value)
+    return _list_writer(cls)(with_loaded_rows(value))
+
+
+@per_class
+def _list_writer(model: Any) -> Callable[[object], bytes]:
+    """Return a function that writes a list of a model, with that model's settings also for its untyped fields."""
+    import pydantic
+
+    settings: Any = {name: each for name, each in model.model_config.items() if name.startswith("ser_json_")}
+    adapter = pydantic.TypeAdapter[Any](list[model], config=settings)
+    return functools.partial(adapter.serializer.to_json, by_alias=True)
 
 
 encode_json: Callable[[object], bytes] = msgspec.json.Encoder(enc_hook=_write_foreign).encode
@@ -107,8 +160,10 @@ def json_writer(node: Node) -> Convert:
     """Return a function that encodes the declared fields of a value as JSON."""
     if not node.wrapped and is_pydantic_class_or_list(node):
         return _pydantic_writer(node)
+    encode_exact: Convert = encode_json
     # The rules check the floats of declared fields, but not those in `Any`.
-    encode_exact = _encode_finite if node.holds(Anything, Reach.OUTSIDE_MODELS) else encode_json
+    if node.holds(Anything, Reach.OUTSIDE_MODELS):
+        encode_exact = if_exact(_WITHOUT_MODEL_LISTS, _encode_finite, _encode_envelope)
     convert = then(Reducer().checker(node), _WRITER.always(node))
     return if_exact(expectation(node, _WRITER), encode_exact, then(convert, _encode_finite))
 
@@ -118,6 +173,22 @@ def with_declared_scalars(node: Node) -> Convert:
     """Return a function that converts each scalar in a value to its declared type, as `json_writer` does."""
     fix = then(Reducer().checker(node), scalars_fixer(node))
     return if_exact(expectation(node, _ExactClasses(checks_scalars=True)), same, fix)
+
+
+@per_node
+def with_untyped_json(node: Node) -> Convert:
+    """Return a function that replaces the messages in the untyped parts of a value with the data of their JSON."""
+    return then(with_declared_scalars(node), MessageReplacer(_parsed, _parsed_by_pydantic).of(node))
+
+
+def _parsed_by_pydantic(message: object) -> object:
+    from pydantic_core import to_json
+
+    return json.loads(to_json(with_loaded_rows(message), by_alias=True, fallback=_pydantic_fallback))
+
+
+def _loading_rows(to_json: Callable[..., bytes]) -> Callable[..., bytes]:
+    return lambda value, **options: to_json(with_loaded_rows(value), **options)
 
 
 @per_node
@@ -131,6 +202,8 @@ def _pydantic_writer(node: Node) -> Convert:
 
     fallback = _pydantic_fallback if node.holds(_may_be_unknown) else None
     to_json = adapter_of(node).serializer.to_json
+    if node.holds(is_untyped):
+        to_json = _loading_rows(to_json)
     fix = on_first_use(lambda: writable_maker(node, fixes_scalars=True))
     options: dict[str, Any] = {"fallback": fallback} if fallback else {}
     write: Convert = functools.partial(to_json, by_alias=True, **options)
@@ -148,9 +221,12 @@ def _pydantic_writer(node: Node) -> Convert:
     # `warnings="error"` has a fixed overhead, so a short, exact value goes directly to `write`. For other values,
     # `write_any` only tests the classes of the objects, and `write_or_fix` lets pydantic find wrong scalars.
     conform = on_first_use(lambda: writable_maker(node))
-    write_any = _conforming(
-        node, expectation(node, _ExactClasses(checks_scalars=False)), conform, write_or_fix
+    classes = _ExactClasses(
+        checks_scalars=False,
+        accepts_subclasses=not node.holds(_may_reveal_subclass),
+        loads_rows=node.holds(is_untyped),
     )
+    write_any = _conforming(node, expectation(node, classes), conform, write_or_fix)
     return if_exact(
         expectation(node, _ExactClasses(checks_scalars=True, requires_short_lists=True)), write, write_any
     )
@@ -159,7 +235,8 @@ def _pydantic_writer(node: Node) -> Convert:
 def _conforming(node: Node, expected: Expected, conform: Convert, write: Convert) -> Convert:
     """Return a function that passes a value to `write`, after converting it unless it is as expected."""
     if not isinstance(node, Items):
-        return if_exact(expected, write, then(conform, write))
+        by_field = if_exact(expected, write, then(conform, write))
+        return if_exact(expected, write, then(page_converter(node), by_field))
     by_item = if_exact(expected, write, then(Reducer().checker(node), conform, write))
     return if_exact(expected, write, _in_batches(then(rows_converter(node), by_item)))
 
@@ -191,6 +268,24 @@ def _may_be_unknown(node: Node) -> bool:
     return has_extra or isinstance(node, Anything) or is_unknown_to_pydantic(node)
 
 
+def _may_reveal_subclass(node: Node) -> bool:
+    """Return whether anything but the plain serializer of a declared model may receive an instance of a subclass."""
+    if not node.holds(Model):
+        return False
+    if (
+        len(node.members) > 1
+        or writes_own_classes(node)
+        or any(hasattr(note, _SCHEMA_HOOK) for note in node.notes)
+    ):
+        return True
+    if not isinstance(node, Record):
+        return False
+    if not isinstance(node, Model):
+        return True
+    hooks = [base for base in node.cls.__mro__ if _SCHEMA_HOOK in vars(base)]  # `BaseModel` has one
+    return len(hooks) > 1 or node.shape.allows_extra or bool(node.cls.model_config.get("json_encoders"))
+
+
 @dataclasses.dataclass(frozen=True)
 class _ExactClasses(Policy):
     """Expects that the objects that pydantic writes have exactly their declared classes.
@@ -198,10 +293,14 @@ class _ExactClasses(Policy):
     Attributes:
         checks_scalars: Whether that includes the scalars.
         requires_short_lists: Whether lists must also be short.
+        accepts_subclasses: Whether a subclass of a model passes too, because pydantic only writes the declared fields.
+        loads_rows: Whether `with_loaded_rows` visits the value. It must not find a row in a field that is not sent.
     """
 
     checks_scalars: bool
     requires_short_lists: bool = False
+    accepts_subclasses: bool = False
+    loads_rows: bool = False
 
     def is_open(self, node: Node) -> bool:
         if any(isinstance(member, Anything) for member in node.members):
@@ -219,6 +318,20 @@ class _ExactClasses(Policy):
         super().fill(rules, node, builder)
         if self.requires_short_lists and isinstance(node, Items):
             rules[list] = (FEW_ITEMS, builder.of(node.item, self))
+        if self.accepts_subclasses and isinstance(node, Model):
+            fill_on_first_use(rules, functools.partial(self._rule_of_subclass, node))
+        elif self.accepts_subclasses and isinstance(node, Union) and node.is_nullable:
+            rules[type(None)] = None  # the model's rules may have rejected None on first use
+
+    def _rule_of_subclass(self, model: Model, cls: type) -> Rule:
+        if not issubclass(cls, model.cls):
+            return never
+        if self.loads_rows and (is_table(node_of(cls)) or nesting_fields(cls) != nesting_fields(model.cls)):
+            return never
+        rules: Rules = {}
+        # The subclass may be a table, whose columns must be loaded.
+        fill_record(rules, model, lambda field: expectation(field.node, self), is_stored=True)
+        return rules[model.cls]
 
 
 class _Writer(Walker, Policy):

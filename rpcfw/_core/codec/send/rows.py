@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping, Sized
 
 import msgspec
 
-from rpcfw._core.codec.common.functions import Convert, same
+from rpcfw._core.codec.common.functions import Convert, on_first_use, same
 from rpcfw._core.codec.limits.fail_fast import guarded_validator, python_validator
 from rpcfw._core.codec.receive.targets import target_of
 from rpcfw._core.codec.send.exact import (
@@ -30,10 +30,12 @@ from rpcfw._core.codec.send.exact import (
 from rpcfw._core.codec.send.stand_ins import copy_unset, has_required_fields
 from rpcfw._core.hints.shape import REQUIRED, class_kind_of
 from rpcfw._core.tree import Items, Model, Node, Positions, PydanticClass, Record, node_of, per_node
-from rpcfw._core.tree.classes import has_own_model_validate, reads_input
+from rpcfw._core.tree.built_ins import SCALARS
+from rpcfw._core.tree.classes import decorators_of, has_own_model_validate, reads_input
 from rpcfw._core.tree.traits import (
     has_encoding,
     has_input_validator_note,
+    has_validator_note,
     holds_messages,
     is_table,
     is_unknown_to_pydantic,
@@ -61,6 +63,40 @@ def rows_converter(node: Items) -> Convert:
         return rows
 
     return convert_rows
+
+
+@per_node
+def page_converter(node: Node) -> Convert:
+    """Return a function that converts ``{"items": rows, "total": 1}`` to a model, or else returns its argument."""
+    # A validator must receive the original rows, and must not run a second time if the attempt fails.
+    if not isinstance(node, Model) or node.holds(_has_own_validators):
+        return same
+    lists = {
+        field.name: (rows_converter(field.node), field.node.item.cls)
+        for field in node.fields
+        if isinstance(field.node, Items) and isinstance(field.node.item, Model)
+    }
+    if not lists or not _pydantic_can_read(node, dict):
+        return same
+    validate = on_first_use(lambda: functools.partial(python_validator(node), by_name=True))
+
+    def convert_page(page: object) -> object:
+        if type(page) is not dict:
+            return page
+        # Any other value may contain a generator, or need preparation.
+        if not all(name in lists or type(part) in SCALARS for name, part in page.items()):
+            return page
+        fields = page.copy()
+        for name, (convert, model) in lists.items():
+            rows = fields[name] = convert(page.get(name))
+            if type(rows) is not list or not all(issubclass(cls, model) for cls in set(map(type, rows))):
+                return page
+        try:
+            return validate(fields)
+        except (ValueError, TypeError):
+            return page  # `conform` reports the error
+
+    return convert_page
 
 
 def is_flat_dataclass(node: Node) -> bool:
@@ -135,7 +171,16 @@ def _pydantic_can_read(item: PydanticClass, cls: type) -> bool:
         return item.shape.reads_attributes
     # The row is an instance of another message class. Its fields are already decoded, and its defaults were never
     # validated, so they do not suit validators, encodings or aliases, which expect raw input.
-    return not any(map(item.holds, (runs_validators, has_encoding, has_aliases)))
+    return not any(map(item.holds, (_has_own_validators, has_encoding, has_aliases)))
+
+
+def _has_own_validators(node: Node) -> bool:
+    """Return whether a type runs validators, apart from SQLModel's `__init__`, which changes no value."""
+    if not isinstance(node, Model) or not node.cls.__init__.__module__.startswith("sqlmodel."):
+        return runs_validators(node)
+    found = decorators_of(node.cls)
+    methods = (found.model_validators, found.root_validators, found.field_validators, found.validators)
+    return any(methods) or bool(node.cls.__pydantic_post_init__) or has_validator_note(node)
 
 
 def _may_iterate(node: Node) -> bool:

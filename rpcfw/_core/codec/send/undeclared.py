@@ -1,0 +1,207 @@
+"""Handles the classes that a type does not declare: subclasses, and the models and rows in an `Any`.
+
+These classes are only known when a value arrives, so their rules are added on first use. See `exact` for rules.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec.common.functions import Convert, same
+from rpcfw._core.codec.common.walker import Walker
+from rpcfw._core.codec.send.exact import (
+    ATTRIBUTES,
+    ITEMS,
+    OTHER_CLASSES,
+    STORED,
+    VALUES,
+    Rule,
+    Rules,
+    is_exact,
+)
+from rpcfw._core.hints import UnresolvedAnnotation
+from rpcfw._core.hints.shape import class_kind_of
+from rpcfw._core.tree import Anything, Model, Node, PydanticClass, Record, node_of
+from rpcfw._core.tree.classes import per_class
+from rpcfw._core.tree.traits import is_encoded, is_table
+
+_MAX_CLASSES = 1024
+
+
+def fill_on_first_use(rules: Rules, rule_of: Callable[[type], Rule]) -> None:
+    """Add the rule of any other class when it first appears, so that its later instances are tested in C."""
+    rules[OTHER_CLASSES] = _FirstUse(rules, rule_of)
+
+
+@dataclasses.dataclass(eq=False)
+class _FirstUse:
+    """The rule for `OTHER_CLASSES` that `fill_on_first_use` adds."""
+
+    rules: Rules
+    rule_of: Callable[[type], Rule]
+    added: set[type] = dataclasses.field(default_factory=set)
+
+    def __call__(self, value: object) -> bool:
+        cls = type(value)
+        if cls in self.rules:
+            return is_exact(self.rules, value)
+        rule = self.rule_of(cls)
+        if len(self.added) < _MAX_CLASSES:  # a program may create classes without end
+            self.added.add(cls)
+            # The C extension uses a rule without holding a reference, so it must never be replaced.
+            self.rules.setdefault(cls, rule)
+        return is_exact({cls: rule}, value)
+
+
+def declared_rules(rules: Rules) -> Rules:
+    """Return a copy without the rules that were added on first use. In a union, those could replace a member's own."""
+    other = rules.get(OTHER_CLASSES)
+    added = other.added if isinstance(other, _FirstUse) else set()
+    return {cls: rule for cls, rule in rules.copy().items() if cls not in added}
+
+
+def is_untyped(node: Node) -> bool:
+    """Return whether a type is `Any`, or a model that allows any extra field."""
+    if isinstance(node, Model):
+        return node.shape.allows_extra and isinstance(node.extra, Anything)
+    return isinstance(node, Anything)
+
+
+# Expired rows
+
+
+def with_loaded_rows(value: object) -> object:
+    """Load the expired columns of the SQLModel rows in a value, and return the value.
+
+    A commit removes the columns from a row's `__dict__`, which is all that pydantic reads.
+    """
+    try:
+        if "sqlmodel" in sys.modules and not is_exact(_LOADED, value):
+            is_exact(_LOADING, value)
+    except RecursionError:  # a serializer may break the cycle; otherwise, the encoder reports it
+        pass
+    return value
+
+
+@per_class
+def nesting_fields(cls: type) -> frozenset[str]:
+    """Return the attributes of a class that are sent, and may contain a row."""
+    if not class_kind_of(cls):
+        return frozenset()
+    try:
+        node = node_of(cls)
+        assert isinstance(node, Record)
+        names = {
+            each.attribute for each in node.fields if each.node.holds(Record) or each.node.holds(Anything)
+        }
+    except (TypeError, UnresolvedAnnotation):  # an undeclared class may have types that rpcfw cannot read
+        return frozenset()
+    if isinstance(node, PydanticClass):
+        names -= {name for name, info in node.cls.__pydantic_fields__.items() if info.exclude}
+    if node.shape.allows_extra:
+        names.add("__pydantic_extra__")
+    return frozenset(names)
+
+
+def _row_rule(rules: Rules, cls: Any) -> Rule:
+    """Return the rule of a class in `_LOADED` or `_LOADING`."""
+    if issubclass(cls, dict):
+        return VALUES, rules
+    if issubclass(cls, list | tuple):
+        return ITEMS, rules
+    if hasattr(cls, "__table__") and class_kind_of(cls) and is_table(node_of(cls)):
+        columns = frozenset(name for name, info in cls.model_fields.items() if not info.exclude)
+        if rules is _LOADED:
+            return STORED, [(sys.intern(name), None) for name in columns]
+        return functools.partial(_load_expired, columns)
+    attributes = [(sys.intern(name), rules) for name in nesting_fields(cls)]
+    return (ATTRIBUTES, attributes) if attributes else None
+
+
+def _load_expired(columns: frozenset[str], row: object) -> bool:
+    state = sys.modules["sqlalchemy"].inspect(row, raiseerr=False)
+    for name in columns:
+        # A column that the query has left out is not expired, and stays out.
+        if state is not None and name in state.expired_attributes:
+            getattr(row, name)
+    return True
+
+
+_LOADED: Rules = {}
+"""Rules that accept a value whose rows have all of their columns."""
+_LOADING: Rules = {}
+"""Rules that accept every value. They only serve to visit its rows, without calling Python for its other parts."""
+fill_on_first_use(_LOADED, functools.partial(_row_rule, _LOADED))
+fill_on_first_use(_LOADING, functools.partial(_row_rule, _LOADING))
+
+
+# Copies
+
+
+@dataclasses.dataclass(frozen=True)
+class MessageReplacer(Walker):
+    """Copies a value that has its declared classes, and replaces the messages in its untyped parts.
+
+    Attributes:
+        replace: Returns the replacement of a message.
+        replace_in_model: Takes the place of `replace` inside a pydantic class.
+    """
+
+    replace: Convert
+    replace_in_model: Convert
+
+    def of(self, node: Node) -> Convert:
+        """Return the function for a type."""
+        if any(isinstance(member, Anything) for member in node.members):
+            return self._untyped
+        return self.inside(node) if node.holds(is_untyped) and not is_encoded(node) else same
+
+    def container(self, declared: type) -> type:
+        """Keep the class of a collection."""
+        return declared
+
+    def record(self, node: Record) -> Convert:
+        """Return the function for a class. It runs no validators."""
+        if node.class_kind == "typed dict":
+            return super().record(node)
+        inner = self
+        if isinstance(node, PydanticClass):
+            inner = dataclasses.replace(self, replace=self.replace_in_model)
+        steps = {each.attribute: inner.of(each.node) for each in node.fields if each.node.holds(is_untyped)}
+        if is_untyped(node):
+            steps["__pydantic_extra__"] = inner._untyped
+
+        def convert(value: object) -> object:
+            return _with_fields(
+                node, value, {name: step(getattr(value, name)) for name, step in steps.items()}
+            )
+
+        return convert
+
+    def _untyped(self, value: object) -> object:
+        if isinstance(value, dict):
+            return {key: self._untyped(part) for key, part in value.items()}
+        if isinstance(value, list | tuple | set | frozenset):
+            return [self._untyped(item) for item in value]
+        return self.replace(value) if class_kind_of(type(value)) else value
+
+
+def _with_fields(node: Record, value: Any, fields: dict[str, object]) -> object:
+    if node.class_kind == "named tuple":
+        return value._replace(**fields)
+    changed = copy.copy(value)
+    for name, part in fields.items():
+        if node.class_kind == "struct":
+            msgspec.structs.force_setattr(changed, name, part)
+        elif name in getattr(changed, "__dict__", ()):  # an assignment would mark a row as modified
+            vars(changed)[name] = part
+        else:
+            object.__setattr__(changed, name, part)
+    return changed
