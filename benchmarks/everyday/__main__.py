@@ -71,7 +71,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     options.rows = cases.select(options.protocol, options.kind, options.size, options.used)
     if options.features:
-        options.rows = [row for row in options.rows if row.section is not cases.Section.PLAIN]
+        options.rows = [row for row in options.rows if row.case.feature is not cases.Feature.NONE]
     if not options.rows:
         parser.error(
             "no row matches the filters; request and startup have no size, and startup counts as grpc"

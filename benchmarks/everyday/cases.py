@@ -24,6 +24,9 @@ class Work(enum.StrEnum):
     STARTUP = "startup"
     STREAM = "stream"
     NEW = "new"
+    SUBCLASSES = "subclasses"
+    ENVELOPE = "envelope"
+    PAGE = "page"
 
 
 class Feature(enum.StrEnum):
@@ -40,11 +43,12 @@ class Feature(enum.StrEnum):
 
 
 class Section(enum.StrEnum):
-    """A table of the report: rows without features, with one feature each, or with three together."""
+    """A table of the report: rows without features, with one each, with three together, or with other shapes."""
 
     PLAIN = "plain"
     FEATURES = "features"
     TOGETHER = "together"
+    SHAPES = "shapes"
 
 
 ROW_KINDS = {
@@ -52,6 +56,11 @@ ROW_KINDS = {
     Work.DATACLASSES: "Dataclasses",
     Work.ORM: "SQLAlchemy rows",
     Work.DICTS: "Dicts",
+}
+_SHAPE_TITLES = {
+    Work.SUBCLASSES: "Instances of a subclass",
+    Work.ENVELOPE: "Models in an untyped dict, with yield",
+    Work.PAGE: "SQLAlchemy rows in a dict for a model, with yield",
 }
 _FEATURE_TITLES = {
     Feature.YIELD: "Dependency with yield",
@@ -94,6 +103,8 @@ class Case:
                 return f"Streamed models: {self.size:,}"
             case Work.NEW:
                 return f"New models: {self.size:,}"
+            case work if work in _SHAPE_TITLES:
+                return f"{_SHAPE_TITLES[work]}: {self.size:,}"
             case _:
                 return f"{ROW_KINDS[self.work]}: {self.size:,}"
 
@@ -126,6 +137,7 @@ NATIVE = Pairing("Native", "native", "everyday.on_rpcfw:native", "grpcio", "ever
 GRPC = Pairing("gRPC", "grpc", "everyday.on_rpcfw:grpc", "grpcio", "everyday.on_grpcio", 1.5)
 STARTUP = Pairing("Startup", "grpc", "everyday.startup:rpcfw", "FastAPI", "everyday.startup:fastapi", 3.0)
 PROTOCOLS = (JSON, NATIVE, GRPC)
+_SHAPES = dataclasses.replace(JSON, at_most=1.1)
 
 _JSON_FEATURES = "everyday.features_on_rpcfw:json"
 _NATIVE_FEATURES = "everyday.features_on_rpcfw:native"
@@ -156,6 +168,8 @@ class Row:
     @property
     def section(self) -> Section:
         """The table that contains this row."""
+        if self.case.work in _SHAPE_TITLES:
+            return Section.SHAPES
         match self.case.feature:
             case Feature.NONE:
                 return Section.PLAIN
@@ -221,6 +235,7 @@ def _all_rows() -> list[Row]:
     rows += [overhead.row("JSON", _JSON_FEATURES, at_most=None) for overhead in _OVERHEADS]
     together = [dataclasses.replace(case, feature=Feature.TOGETHER) for case in RESULTS]
     rows += [Row(pairing, case) for pairing in _TOGETHER for case in together]
+    rows += [Row(_SHAPES, Case(work, max(SIZES))) for work in _SHAPE_TITLES]
     return rows
 
 

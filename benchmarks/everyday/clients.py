@@ -39,6 +39,8 @@ async def over_http(address: str, case: Case) -> AsyncIterator[Caller]:
             yield Caller(functools.partial(submit, body), int)
         elif case.work is Work.STREAM:
             yield Caller(list_orders, _lines_to_models)
+        elif case.work in (Work.ENVELOPE, Work.PAGE):
+            yield Caller(list_orders, _items_to_models)
         else:
             yield Caller(list_orders, functools.partial(orders.ORDER_LIST.validate_json, extra="forbid"))
 
@@ -60,6 +62,10 @@ async def over_grpc(address: str, case: Case) -> AsyncIterator[Caller]:
 def _lines_to_models(body: bytes) -> list[orders.Order]:
     results = [json.loads(line)["result"] for line in body.splitlines()]
     return orders.ORDER_LIST.validate_python(results, extra="forbid")
+
+
+def _items_to_models(body: bytes) -> list[orders.Order]:
+    return orders.ORDER_LIST.validate_python(json.loads(body)["items"], extra="forbid")
 
 
 def _to_models(reply: orders_pb2.OrderList) -> list[orders.Order]:

@@ -20,7 +20,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 import rpcfw
 from benchmarks.everyday import clients, tokens
 from benchmarks.everyday.cases import Case, Feature
-from benchmarks.everyday.on_rpcfw import PACKAGES, SERVICE_NAME, Orders, over_native
+from benchmarks.everyday.on_rpcfw import PACKAGES, SERVICE_NAME, Orders, over_native, yield_value
 from benchmarks.everyday.orders import (
     DATACLASSES,
     DICTS,
@@ -45,10 +45,6 @@ _COPY = {"copy": True} if "copy" in inspect.signature(rpcfw.batched).parameters 
 
 async def return_value() -> int:
     return 1
-
-
-async def yield_value() -> AsyncIterator[int]:
-    yield 1
 
 
 async def open_session() -> AsyncIterator[AsyncSession]:

@@ -1,4 +1,4 @@
-"""Writes the ratios of the rows with features into the manual's page of benchmarks."""
+"""Writes the ratios of the rows that the picture omits into the manual's page of benchmarks."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ def write(series: Mapping[Row, Series], page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     for section in (Section.FEATURES, Section.TOGETHER):
         text = with_section(text, f"everyday: {section}", _table(series, section))
+    text = with_section(text, f"everyday: {Section.SHAPES}", _shapes_table(series))
     page.write_text(text, encoding="utf-8")
 
 
@@ -33,6 +34,14 @@ def _table(series: Mapping[Row, Series], section: Section) -> Table:
         if row.pairing.protocol == "native"
     ]
     return Table(section, _HEADER, cells, f"Measured on {report.hardware()}.")
+
+
+def _shapes_table(series: Mapping[Row, Series]) -> Table:
+    rows = [row for row in series if row.section is Section.SHAPES]
+    cells = [[row.title, row.pairing.peer, _ratio(series[row])] for row in rows]
+    return Table(
+        Section.SHAPES, ("Call", "Compared with", "JSON"), cells, f"Measured on {report.hardware()}."
+    )
 
 
 def _ratio(series: Series) -> str:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from typing import Any
+from collections.abc import AsyncIterator
+from typing import Annotated, Any
 
 import fastapi
 
@@ -11,9 +12,11 @@ from benchmarks.everyday import asgi, clients
 from benchmarks.everyday.orders import (
     DATACLASSES,
     DICTS,
+    INTERNAL_ORDERS,
     MODELS,
     ORM_ROWS,
     Order,
+    OrderPage,
     OrderRecord,
     OrderRow,
     OrderView,
@@ -22,6 +25,10 @@ from benchmarks.everyday.orders import (
 from benchmarks.everyday.subject import EverydaySubject
 
 app = fastapi.FastAPI(openapi_url=None)
+
+
+async def yield_value() -> AsyncIterator[int]:
+    yield 1
 
 
 @app.get("/models")
@@ -42,6 +49,21 @@ async def list_orm(limit: int) -> list[OrderRow]:
 @app.get("/dicts", response_model=list[Order])
 async def list_dicts(limit: int) -> list[dict[str, Any]]:
     return DICTS[:limit]
+
+
+@app.get("/subclasses")
+async def list_subclasses(limit: int) -> list[Order]:
+    return INTERNAL_ORDERS[:limit]
+
+
+@app.get("/envelope")
+async def list_envelope(limit: int, value: Annotated[int, fastapi.Depends(yield_value)]) -> dict[str, Any]:
+    return {"items": MODELS[:limit]}
+
+
+@app.get("/page", response_model=OrderPage)
+async def list_page(limit: int, value: Annotated[int, fastapi.Depends(yield_value)]) -> dict[str, Any]:
+    return {"items": ORM_ROWS[:limit]}
 
 
 @app.post("/orders")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import AsyncIterator
+from typing import Any
 
 import rpcfw
 from benchmarks.everyday import clients, tokens
@@ -12,10 +13,12 @@ from benchmarks.everyday.cases import Case, Work
 from benchmarks.everyday.orders import (
     DATACLASSES,
     DICTS,
+    INTERNAL_ORDERS,
     MODELS,
     ORDER_LIST,
     ORM_ROWS,
     Order,
+    OrderPage,
     OrderRecord,
     OrderView,
     checksum,
@@ -29,6 +32,10 @@ from rpcfw.http import Http
 
 SERVICE_NAME = "everyday.Orders"
 PACKAGES = ("pydantic", "msgspec", "sqlalchemy", "uvloop")
+
+
+async def yield_value() -> AsyncIterator[int]:
+    yield 1
 
 
 @rpcfw.service(SERVICE_NAME)
@@ -50,6 +57,18 @@ class Orders:
     @rpcfw.http.get("/dicts")
     async def list_dicts(self, limit: int) -> list[Order]:
         return DICTS[:limit]
+
+    @rpcfw.http.get("/subclasses")
+    async def list_subclasses(self, limit: int) -> list[Order]:
+        return INTERNAL_ORDERS[:limit]
+
+    @rpcfw.http.get("/envelope")
+    async def list_envelope(self, limit: int, value: int = rpcfw.Depends(yield_value)) -> dict[str, Any]:
+        return {"items": MODELS[:limit]}
+
+    @rpcfw.http.get("/page")
+    async def list_page(self, limit: int, value: int = rpcfw.Depends(yield_value)) -> OrderPage:
+        return {"items": ORM_ROWS[:limit]}
 
     @rpcfw.http.get("/new")
     async def list_new(self, limit: int) -> list[Order]:

@@ -57,6 +57,18 @@ class OrderView(Order, from_attributes=True):
     customer: CustomerView
 
 
+class OrderPage(pydantic.BaseModel):
+    """The declared type of the method that returns SQLAlchemy rows in a dict."""
+
+    items: list[OrderView]
+
+
+class InternalOrder(Order):
+    """An order with a field that must not be sent."""
+
+    margin_percent: int = 12
+
+
 @dataclasses.dataclass
 class CustomerRecord:
     """A customer as a dataclass."""
@@ -142,6 +154,7 @@ def _build(
 
 
 MODELS = _build(Order, Customer, max(SIZES))
+INTERNAL_ORDERS = _build(InternalOrder, Customer, max(SIZES))
 DATACLASSES = _build(OrderRecord, CustomerRecord, max(SIZES))
 ORM_ROWS = _build(OrderRow, CustomerRow, max(SIZES))
 DICTS = _build(dict, dict, max(SIZES))

@@ -15,6 +15,7 @@ _TITLES = {
     Section.PLAIN: "Server CPU time in microseconds, per call or startup, with one call in flight",
     Section.FEATURES: "Server CPU time in microseconds per call, with and without a feature",
     Section.TOGETHER: "Server CPU time in microseconds per call, with a session, a middleware and a JWT",
+    Section.SHAPES: "Server CPU time in microseconds per call, for subclasses and envelopes",
 }
 _VERDICTS = {True: "met", False: "missed", None: ""}
 
