@@ -18,6 +18,7 @@ from urllib.parse import quote, unquote
 from rpcfw._core.failures.public import with_advice
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.dispatcher.host import TimeLimits
+from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.connection import MIN_BODY_RATE
 from rpcfw._protocols.http.errors import HttpError, fail_request
 from rpcfw._protocols.http.exchange import Application, Exchange, HeaderDecoder, Headers
@@ -139,6 +140,9 @@ class AsgiExchange(Exchange):
                 async with asyncio.timeout_at(None if is_body_complete else read_by):
                     message = await receive()
                 if message["type"] != "http.request":
+                    # Keep waiting for the response, so that ASGI middleware does not release the handler's resources.
+                    if isinstance(self.listener, HttpCall) and self.listener.ignores_disconnect:
+                        return
                     self._is_abandoned = not self.started
                     break
                 if is_body_complete:

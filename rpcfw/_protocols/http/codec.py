@@ -135,6 +135,8 @@ class OperationCodec:
         if not self.operation.is_proto:  # protobuf's JSON has its own encoder
             check_representable(node)
             self._encode = json_encoder(declared)
+        if self.result.exclusion is not None:
+            self._encode = self.result.exclusion.encoder(node)
         # A raw body is not JSON, so `encode_raw` skips the serializers that only apply to JSON.
         self._serialize_chunk = serializer_of(node) if serializers_of(node, is_json=False) else same
 

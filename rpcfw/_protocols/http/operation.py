@@ -30,6 +30,7 @@ class HttpOperation:
         bind: If the parameters are fields of a request message, a function that builds the message from the values of
             all `parameters`.
         is_proto: Whether the rule uses protobuf's JSON. Descriptors then define the query string and the bodies.
+        cancel_on_disconnect: The argument of `Http` with this name.
     """
 
     method: MethodSpec
@@ -45,6 +46,7 @@ class HttpOperation:
     rule: Any = None
     bind: Callable[[tuple[Any, ...]], Any] | None = None
     is_proto: bool = False
+    cancel_on_disconnect: bool = True
 
     @property
     def in_body(self) -> tuple[Parameter, ...]:

@@ -60,6 +60,8 @@ class Http(HttpProtocol):
             not set its own. `fastapi_operation_id` returns those of FastAPI.
         security_schemes: The document's security schemes by name, as OpenAPI writes them. They replace those that
             follow from `Login`, and only describe the API.
+        cancel_on_disconnect: Whether a handler is cancelled if its client disconnects. If this is False, a request that
+            has arrived completely runs to its end, as in FastAPI, unless its method returns a stream.
 
     Raises:
         ValueError: `listen`, an origin, a host, `openapi_url` or a security scheme is invalid.
@@ -90,10 +92,12 @@ class Http(HttpProtocol):
         description: str = "",
         operation_id: OperationNamer | None = None,
         security_schemes: Mapping[str, Mapping[str, Any]] | None = None,
+        cancel_on_disconnect: bool = True,
     ) -> None:
         super().__init__(listen, expose, trusted_proxies)
         self._proto_json = proto_json
         self.rest_only = rest_only
+        self._cancel_on_disconnect = cancel_on_disconnect
         self._errors = None if errors is None else ErrorFormat(errors)
         for attribute in ("encode", "decode"):
             check_objects(encodings, "encodings", attribute, "Cbor()")
@@ -155,7 +159,10 @@ class Http(HttpProtocol):
 
     def _operations(self, method: MethodSpec) -> list[HttpOperation]:
         operations = operations_of(method, self._proto_json) if self.exposes(method) else ()
-        return [each for each in operations if each.is_rest or not self.rest_only]
+        served = [each for each in operations if each.is_rest or not self.rest_only]
+        if self._cancel_on_disconnect:
+            return served
+        return [dataclasses.replace(each, cancel_on_disconnect=False) for each in served]
 
     def _document(
         self, specs: Sequence[ServiceSpec], middleware: Sequence[Any], title: str | None = None

@@ -52,7 +52,7 @@ class Upload:
         self._items_requested = 0
         self._items: Iterator[Any] = iter(())
         self._changed = Notifier()
-        self._is_received = False  # the whole body has arrived
+        self.is_received = False  # the whole body has arrived
         self._is_done = False  # the iteration ends after `_items`, and further data is dropped
         self._error: RpcError | None = None
 
@@ -67,7 +67,7 @@ class Upload:
 
     def feed_end(self) -> None:
         """Mark the end of the request body."""
-        self._is_received = True
+        self.is_received = True
         self._changed.notify()
 
     def discard(self) -> None:
@@ -103,7 +103,7 @@ class Upload:
                 self._items = self._read(b"".join(self._chunks))
                 self._chunks.clear()
                 self._buffered = 0
-            elif self._is_received:
+            elif self.is_received:
                 self._is_done, self._items = True, self._read_last()
             else:
                 self._exchange.resume_body()

@@ -10,13 +10,14 @@ from typing import Any
 
 from rpcfw._core.codec import MessageError, encode_json, plan_of
 from rpcfw._core.interface import REQUIRED, Parameter
-from rpcfw._core.tree import node_of
+from rpcfw._core.tree import PydanticClass, node_of
 from rpcfw._core.tree.classes import config_of
 from rpcfw._protocols.http.fastapi_parameters import marker_of
 from rpcfw._protocols.http.json_types import (
     file_type,
     json_members,
     message_fields,
+    message_nodes,
     message_shapes,
     url_style,
     validates_input,
@@ -94,9 +95,13 @@ class ModelReader:
         self.reads_extra = checks_extra or validates_input(declared)
         # Maps a name that the message would ignore to the names that the caller must use instead.
         self._replacement_names = _replacement_names(declared, self.reads_extra)
+        in_model = isinstance(message_nodes(declared)[0], PydanticClass)
         self._readers = {
             name: text_reader(
-                Parameter(name, field.type), is_field=True, is_raw=validates_input(declared, field.name)
+                Parameter(name, field.type),
+                is_field=True,
+                is_raw=validates_input(declared, field.name),
+                in_model=in_model,
             )
             for name, field in message_fields(declared).items()
         }

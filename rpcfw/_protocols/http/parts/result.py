@@ -12,6 +12,7 @@ from rpcfw._core.interface import MethodSpec, Parameter
 from rpcfw._protocols.http.encodings import parse_content_type
 from rpcfw._protocols.http.exchange import WITHOUT_BODY
 from rpcfw._protocols.http.json_types import is_bytes, members_of, message_shapes
+from rpcfw._protocols.http.parts.exclusion import Exclusion
 from rpcfw.errors import InterfaceError
 
 _RESERVED_EVENTS: Final = ("started", "end", "error")
@@ -30,6 +31,7 @@ class ResultFormat:
         media_type: The type of a raw body, or an empty string if the result is encoded.
         events: The ``id`` and ``event`` lines of server-sent events, each with the source of its value.
         field: The field of the result that is sent in its place.
+        exclusion: The fields that JSON omits, or None.
     """
 
     status: int = 200
@@ -37,6 +39,7 @@ class ResultFormat:
     media_type: str = ""
     events: Sequence[tuple[str, EventSource]] = ()
     field: Parameter | None = None
+    exclusion: Exclusion | None = None
 
     def check(self, method: MethodSpec) -> None:
         """Raise InterfaceError if the result of a method cannot be sent in this format."""

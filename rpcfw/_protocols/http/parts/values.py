@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import functools
 import math
+import operator
 import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -12,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of_arguments
+from rpcfw._core.codec.common.core_schemas import adapter_of
 from rpcfw._core.codec.limits.json import check_json
 from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._core.tree import Choice, node_of
@@ -35,6 +38,7 @@ _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,30}")
 _NUMBER: Final = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
 _WITHOUT_SECONDS: Final = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2}T)?[0-9]{2}:[0-9]{2}")
 """The value of HTML's ``time`` and ``datetime-local`` inputs, if their seconds are zero."""
+_TEMPORAL: Final = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
 _BOOLEANS: Final = {
     **dict.fromkeys(("true", "1", "yes", "on"), True),
     **dict.fromkeys(("false", "0", "no", "off"), False),
@@ -74,28 +78,31 @@ def text_readers(parameters: Sequence[Parameter]) -> list[tuple[str, str, TextRe
     return [(each.name, identifier(each), text_reader(each)) for each in parameters]
 
 
-def text_reader(parameter: Parameter, *, is_field: bool = False, is_raw: bool = False) -> TextReader:
+def text_reader(
+    parameter: Parameter, *, is_field: bool = False, is_raw: bool = False, in_model: bool = False
+) -> TextReader:
     """Return a function that converts the occurrences of a parameter in a URL or a form to a JSON value.
 
     Args:
         parameter: The parameter.
         is_field: Whether it is a field of a message whose fields are sent separately.
         is_raw: Whether a validator of that message expects the unconverted text.
+        in_model: Whether that message is a pydantic class, which parses dates according to its own configuration.
     """
     name = parameter.name
     declared = parameter.type
     style = url_style(declared)
     # A validator that reads the raw list must receive its items as text.
     if style == "list" and not validates_input(declared):
-        convert = _converter(item_type(declared), is_raw)
+        convert = _converter(item_type(declared), is_raw, in_model)
     else:
-        convert = _converter(declared, is_raw)
+        convert = _converter(declared, is_raw, in_model)
     is_binary = members_of(declared) == [bytes]
     has_items = bool(item_type(declared))
     is_marked = is_field or marker_of(parameter)[0] in ("Query", "Form")
     # A type such as tuple[int, str] is normally sent as JSON. With a marker, it can also be a repeated name, as in
     # FastAPI. There is one converter for each position of a tuple, or one for all items of a list.
-    item_converters = [_converter(each, is_raw) for each in repeated_items(declared) if is_marked]
+    item_converters = [_converter(each, is_raw, in_model) for each in repeated_items(declared) if is_marked]
     choices = [value for choice in _choices(declared) for value in choice.values]
 
     def read(texts: list[Any]) -> Any:
@@ -131,7 +138,7 @@ def _choices(declared: object) -> list[Choice]:
     return [member for member in json_members(node_of(declared)) if isinstance(member, Choice)]
 
 
-def _converter(declared: object, is_raw: bool) -> Callable[[str], Any]:
+def _converter(declared: object, is_raw: bool, in_model: bool) -> Callable[[str], Any]:
     """Return a function that converts text to the JSON value that a type expects, such as a number or a boolean."""
     members = members_of(declared)
     choices = [value for choice in _choices(declared) for value in choice.values]
@@ -142,6 +149,9 @@ def _converter(declared: object, is_raw: bool) -> Callable[[str], Any]:
         return str
     classes = {*members, *map(type, choices)}
     has_time = datetime.time in classes or datetime.datetime in classes
+    # In a union with another type that is written as text, such as Decimal, the text may be meant for that type.
+    temporal = [member for member in members if member in _TEMPORAL]
+    is_temporal = temporal and all(member in (*_TEMPORAL, int, float, bool) for member in members)
 
     def convert(text: str) -> Any:
         if str in members or text in choices:
@@ -151,8 +161,25 @@ def _converter(declared: object, is_raw: bool) -> Callable[[str], Any]:
         if float in classes and _NUMBER.fullmatch(text):
             # "1e999" overflows to infinity, which JSON would write as null, so the decoder gets the text instead.
             return float(text) if math.isfinite(float(text)) else text
+        if bool in classes and text.lower() in _BOOLEANS:
+            return _BOOLEANS[text.lower()]
         if has_time and _WITHOUT_SECONDS.fullmatch(text):
             return f"{text}:00"
-        return _BOOLEANS.get(text.lower(), text) if bool in classes else text
+        if is_temporal and not in_model:
+            return _temporal_value(text, temporal)
+        return text
 
     return convert
+
+
+def _temporal_value(text: str, classes: Sequence[type]) -> object:
+    """Parse a date, time or duration that only pydantic reads, such as a timestamp. Return other text as it is."""
+    for cls in classes:
+        with contextlib.suppress(msgspec.ValidationError):
+            msgspec.convert(text, cls)
+            return text
+    union = functools.reduce(operator.or_, classes)
+    try:
+        return adapter_of(node_of(union)).validate_python(text)
+    except (ValueError, OverflowError):
+        return text  # the decoder reports the error

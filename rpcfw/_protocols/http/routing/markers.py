@@ -31,6 +31,8 @@ class RouteOptions(TypedDict, total=False):
     media_type: str
     event_id: str | Callable[[Any], object]
     event_name: str | Callable[[Any], object]
+    exclude_unset: bool
+    exclude_none: bool
     operation_id: str
     tags: Sequence[str]
     summary: str

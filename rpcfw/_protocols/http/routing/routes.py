@@ -15,6 +15,7 @@ from rpcfw._protocols.http.encodings import parse_content_type
 from rpcfw._protocols.http.fastapi_parameters import check_parameters, with_default
 from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.parts.body import RequestBody
+from rpcfw._protocols.http.parts.exclusion import Exclusion
 from rpcfw._protocols.http.parts.path import PathTemplate
 from rpcfw._protocols.http.parts.query import QueryParameters
 from rpcfw._protocols.http.parts.result import ResultFormat
@@ -40,6 +41,8 @@ class Route(Marker):
         media_type: The type of the response, such as ``text/csv``. The method's `str` or `bytes` are the raw body.
         event_id: The field of a stream's items that is the ID of their server-sent events, or a function of the item.
         event_name: The field that is the name of those events, or a function of the item.
+        exclude_unset: Whether the result's JSON omits the fields of pydantic models that were never set.
+        exclude_none: Whether the result's JSON omits the fields whose value is None.
         operation_id: The ID in the OpenAPI document, after which generated clients name their function.
         tags: The groups in which the document lists the route. Defaults to the name of the service.
         summary: The title in the document. Defaults to the first paragraph of the method's docstring.
@@ -57,6 +60,8 @@ class Route(Marker):
     media_type: str = ""
     event_id: str | Callable[[Any], object] = ""
     event_name: str | Callable[[Any], object] = ""
+    exclude_unset: bool = dataclasses.field(default=False, kw_only=True)
+    exclude_none: bool = dataclasses.field(default=False, kw_only=True)
     operation_id: str = dataclasses.field(default="", kw_only=True)
     tags: Sequence[str] = dataclasses.field(default=(), kw_only=True)
     summary: str = dataclasses.field(default="", kw_only=True)
@@ -81,10 +86,18 @@ class Route(Marker):
             )
         if self.media_type.startswith("text/") and not parse_content_type(self.media_type)[1]:
             object.__setattr__(self, "media_type", f"{self.media_type}; charset=utf-8")
+        self._check_exclusion("exclude_unset", self.exclude_unset)
+        self._check_exclusion("exclude_none", self.exclude_none)
         for name in ("operation_id", "summary", "description"):
             if not isinstance(getattr(self, name), str):
                 raise InterfaceError(f"{self!r}: {name} must be a string, got {getattr(self, name)!r}")
         object.__setattr__(self, "tags", _checked_tags(self, self.tags))
+
+    def _check_exclusion(self, name: str, value: object) -> None:
+        if not isinstance(value, bool):
+            raise InterfaceError(f"{self!r}: {name} must be True or False, got {value!r}")
+        if value and self.media_type:
+            raise InterfaceError(f"{self!r}: a raw body has no fields, so remove either {name} or media_type")
 
     def __repr__(self) -> str:
         return f"@rpcfw.http.{self.verb.lower()}({self.path!r})"
@@ -107,7 +120,10 @@ class Route(Marker):
         stream = method.stream_parameter and renamed(method.stream_parameter)
 
         events = [each for each in (("id", self.event_id), ("event", self.event_name)) if each[1]]
-        result = ResultFormat(self.status, self.other_statuses, self.media_type, events)
+        exclusion = None
+        if self.exclude_unset or self.exclude_none:
+            exclusion = Exclusion(self.exclude_unset, self.exclude_none)
+        result = ResultFormat(self.status, self.other_statuses, self.media_type, events, exclusion=exclusion)
         result.check(method)
         return HttpOperation(
             method, self.verb, path, query, body, form, stream, result, aliases, is_rest=True

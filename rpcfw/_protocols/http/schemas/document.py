@@ -19,6 +19,7 @@ from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.routing.router import OperationRouter
 from rpcfw._protocols.http.routing.routes import Route, operations_of, routes_of
 from rpcfw._protocols.http.schemas.json_schema import Json, Schemas, unique_name
+from rpcfw._protocols.http.schemas.omitted_fields import DocumentSchemas
 from rpcfw._protocols.http.schemas.operation_schema import operation_schema
 from rpcfw._protocols.http.schemas.security import Security
 from rpcfw.errors import InterfaceError
@@ -97,9 +98,13 @@ def document_of(specs: Sequence[ServiceSpec], middleware: Sequence[Any], options
         listed = {each.operation.method.service for each in entries}
         specs = [spec for spec in specs if spec.name in listed]
     security = Security(methods, middleware, options.security_schemes)
-    schemas = Schemas()
+    schemas = DocumentSchemas()
     ids = chosen_ids(methods, options.operation_id)
-    paths, definitions = schemas.resolve(_paths(entries, ids, schemas, security, options.errors))
+    paths = _paths(entries, ids, schemas, security, options.errors)
+    for operation, _ in entries:
+        if operation.result.exclusion is not None:
+            schemas.allow_omissions(operation.method.result, operation.result.exclusion)
+    paths, definitions = schemas.resolve(paths)
     document: Json = {
         "openapi": "3.1.0",
         "info": _info(specs, options),

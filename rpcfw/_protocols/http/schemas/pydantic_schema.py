@@ -10,8 +10,10 @@ from pydantic import TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, JsonSchemaValue
 
 from rpcfw._core.custom_types import custom_of
+from rpcfw._core.interface.describer import fields_with_loose_defaults
 from rpcfw._core.tree import Anything, Model, Node, node_of
 from rpcfw._core.tree.unions import is_untagged
+from rpcfw._protocols.http.parts.exclusion import Exclusion
 
 _CUSTOM = "x-rpcfw-custom"
 """The key of a placeholder for a class that rpcfw describes. Its value is an index into a list of these classes."""
@@ -69,6 +71,40 @@ def pydantic_schema(
     return dict(replace_placeholders({**schemas[0, mode], **definitions}))
 
 
+def definitions_with_omissions(node: Node, exclusion: Exclusion) -> dict[str, JsonSchemaValue]:
+    """Return the classes in a result by name, to find omitted fields that their ordinary schemas do not reveal.
+
+    Such a field is not required here. It may be unset, or a serializer may hide that its value is None.
+    """
+
+    class Generator(_Generator):
+        def field_is_required(self, field: Any, total: bool) -> bool:
+            schema = field["schema"]
+            if exclusion.unset and field["type"] == "model-field" and schema["type"] == "default":
+                return False
+            return not (exclusion.none and _is_nullable(schema))
+
+        def model_schema(self, schema: Any) -> JsonSchemaValue:
+            described = super().model_schema(schema)
+            model = node_of(schema["cls"])
+            # The columns that a SQLModel row has loaded from its database are all unset.
+            if exclusion.unset and isinstance(model, Model) and model.is_table:
+                described.pop("required", None)
+            return described
+
+    _, definitions = TypeAdapter.json_schemas(
+        [(0, "serialization", TypeAdapter(node.declared))], schema_generator=Generator
+    )
+    return dict(definitions.get("$defs", {}))
+
+
+def _is_nullable(schema: dict[str, Any]) -> bool:
+    """Return whether a core schema, or one that it wraps, accepts None."""
+    if schema["type"] in ("nullable", "none", "any"):
+        return True
+    return "schema" in schema and _is_nullable(schema["schema"])
+
+
 def _columns_unset_in_new_row(table: Model, mode: JsonSchemaMode) -> set[str]:
     """Return the JSON names of a SQLModel table's columns that default to None, although their types exclude it.
 
@@ -86,11 +122,21 @@ def _columns_unset_in_new_row(table: Model, mode: JsonSchemaMode) -> set[str]:
     return names
 
 
-def _with_null(described: JsonSchemaValue) -> JsonSchemaValue:
-    """Return the schema of a field that also accepts null, in the form that pydantic uses for ``X | None``."""
+def _allow_loose_defaults(model: Model, properties: dict[str, JsonSchemaValue]) -> None:
+    """Let the schema of a result accept the defaults that do not match their types. MCP clients enforce it."""
+    for field in fields_with_loose_defaults(model):
+        name = model.cls.model_fields[field].serialization_alias or field
+        if "default" in properties.get(name, {}):
+            default = properties[name]["default"]
+            alternative = {"type": "null"} if default is None else {"const": default}
+            properties[name] = _with_alternative(properties[name], alternative)
+
+
+def _with_alternative(described: JsonSchemaValue, alternative: JsonSchemaValue) -> JsonSchemaValue:
+    """Return the schema of a field that also accepts other values, in the form that pydantic uses for ``X | None``."""
     notes = {key: entry for key, entry in described.items() if key in ("title", "description", "default")}
     value = {key: entry for key, entry in described.items() if key not in notes}
-    return {"anyOf": [value, {"type": "null"}], **notes}
+    return {"anyOf": [value, alternative], **notes}
 
 
 class _Generator(GenerateJsonSchema):
@@ -111,7 +157,9 @@ class _Generator(GenerateJsonSchema):
         if isinstance(model, Model) and model.is_table:
             properties = described.get("properties", {})
             for name in _columns_unset_in_new_row(model, self.mode) & properties.keys():
-                properties[name] = _with_null(properties[name])
+                properties[name] = _with_alternative(properties[name], {"type": "null"})
+        if isinstance(model, Model) and self.mode == "serialization":
+            _allow_loose_defaults(model, described.get("properties", {}))
         return described
 
     def int_schema(self, schema: Any) -> JsonSchemaValue:
