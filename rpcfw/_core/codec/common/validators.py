@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from rpcfw._core.codec.common.core_schemas import Schema, nested_schemas
+from rpcfw._core.codec.common.core_schemas import nested_schemas
 from rpcfw._core.hints.pydantic_versions import is_pydantic_before
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ _FLAG_LOCK = threading.RLock()
 """Keeps one thread from restoring a flag that `build_validator` still needs in another."""
 
 
-def build_validator(schema: Schema, config: CoreConfig | None) -> SchemaValidator:
+def build_validator(schema: Any, config: CoreConfig | None) -> SchemaValidator:
     """Build a validator from all of a schema. By default, pydantic reuses the original validator of each class."""
     from pydantic_core import SchemaValidator
 
