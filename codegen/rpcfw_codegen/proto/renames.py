@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from rpcfw._core.hints.variables import is_unbound_name
+from rpcfw._core.hints import is_unbound_name
 from rpcfw._protocols.protobuf.layout import pascal_case, snake_case
 from rpcfw._protocols.protobuf.lock import Lock, class_name
 from rpcfw_codegen.errors import CodegenError
