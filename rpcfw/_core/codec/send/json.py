@@ -147,7 +147,8 @@ def _list_writer(model: Any) -> Callable[[object], bytes]:
     import pydantic
 
     settings: Any = {name: each for name, each in model.model_config.items() if name.startswith("ser_json_")}
-    adapter = pydantic.TypeAdapter[Any](list[model], config=settings)
+    declared: Any = list[model]
+    adapter = pydantic.TypeAdapter[Any](declared, config=settings)
     return functools.partial(adapter.serializer.to_json, by_alias=True)
 
 
