@@ -11,8 +11,10 @@ scalars that msgspec or pydantic validates separately. In plain data, the name o
 from __future__ import annotations
 
 import base64
+import contextlib
 import dataclasses
 import datetime
+import decimal
 import functools
 import operator
 import struct
@@ -26,6 +28,7 @@ from google.protobuf.message_factory import GetMessageClass
 from rpcfw._core.codec.common.functions import Convert, same
 from rpcfw._core.codec.common.marks import PREFIX, without_marks
 from rpcfw._core.codec.receive.json_literals import truncated
+from rpcfw._core.codec.send.numbers import NUMBER_CLASSES, as_number
 from rpcfw._core.custom_types.messages import FieldError, MessageType, message_type
 from rpcfw._protocols.protobuf import model_fields, oneofs, tables, well_known
 from rpcfw._protocols.protobuf.forms import Form, RecordField
@@ -222,7 +225,10 @@ class Converter:
         read_text = _TEXT_READERS.get(form.cls)
         if self._plain:
             is_encoded_bytes = form.kind == "str" and form.cls is bytes  # such as pydantic's Base64Bytes
-            return _plain_writer(form), str.encode if is_encoded_bytes else read_text
+            write = _plain_writer(form)
+            if form.cls in NUMBER_CLASSES and not (self._direction.is_request or form.has_unknown_format):
+                write = _number_writer(form.cls, write or not_none)
+            return write, str.encode if is_encoded_bytes else read_text
         if form.kind == "number":
             members = {member.value: member for member in form.cls}
             read = lambda number: members[number] if number in members else form.cls(number)  # noqa: E731
@@ -461,6 +467,22 @@ def _plain_writer(form: Form) -> Convert | None:
     if form.kind == "str":
         return lambda value: value if type(value) is str else _as_text(value)
     return _lax(form, same) if form.is_lax and form.cls in (bool, int, float) else None
+
+
+def _number_writer(cls: type, write: Convert) -> Convert:
+    """Wrap the writer of a bool, an int or a float, so that it first converts a number of another class."""
+
+    def write_number(value: object) -> object:
+        if type(value) is cls:
+            return value
+        number = value
+        if type(value) is str:  # a Decimal is text in plain data
+            with contextlib.suppress(decimal.InvalidOperation):
+                number = decimal.Decimal(value)
+        number = as_number(cls, number)
+        return number if type(number) is cls else write(value)
+
+    return write_number
 
 
 def _lax(form: Form, write: Convert) -> Convert:

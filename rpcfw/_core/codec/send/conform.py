@@ -30,6 +30,7 @@ from rpcfw._core.codec.receive.constraints import with_validators
 from rpcfw._core.codec.receive.explanations import explained
 from rpcfw._core.codec.receive.models import BUILT_IN, validator_of
 from rpcfw._core.codec.receive.targets import converter_of
+from rpcfw._core.codec.send.numbers import numbers_fixer
 from rpcfw._core.codec.send.rows import has_aliases, is_flat_dataclass, reads_its_input, rows_converter
 from rpcfw._core.codec.send.stand_ins import (
     ABSENT,
@@ -138,10 +139,13 @@ def scalar_fixer(node: Node) -> Convert:
     accepted = {cls for member in node.members for cls in SCALARS.get(member.cls, (member.cls,))}
     choices = [member for member in node.members if isinstance(member, Choice)]
     accepted |= {type(each) for choice in choices for each in (*choice.arguments, *choice.values)}
+    fix_number = numbers_fixer(node)
 
     def fix(value: object) -> object:
         if value is None or type(value) in accepted:
             return value
+        if (number := fix_number(value)) is not value:
+            return number
         with contextlib.suppress(NotImplementedError, TypeError):
             # msgspec never converts a bool to a number.
             data = int(value) if type(value) is bool else as_data(value)
@@ -381,6 +385,7 @@ def _whole_validator(node: Node) -> Convert:
     """Return a function that converts a value to built-in data, and validates that as a receiver would."""
     validate = explained(node, converter_of(node, BUILT_IN))
     keeps_secrets = holds_secrets(node)
+    fix_numbers = numbers_fixer(node)
     is_list = isinstance(node, Items) and node.cls is list and not node.wrapped
     # A `list[int]` that only holds exact ints needs no validation. This set is then `{int}`. It is empty, which
     # disables the shortcut, unless the type is a list of one class.
@@ -391,6 +396,7 @@ def _whole_validator(node: Node) -> Convert:
             return value
         if item_classes and type(value) is list and set(map(type, value)) <= item_classes:
             return value
+        value = fix_numbers(value)
         # The value may contain a model, such as one that is passed for a `dict[str, int]`. `as_data` marks the model's
         # unset fields with a prefix on their names, which must not end up in the keys of that dict.
         return validate(without_marks(as_data(value, keeps_secrets=keeps_secrets), [node]))

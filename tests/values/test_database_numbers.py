@@ -1,0 +1,104 @@
+"""The numbers of databases and array libraries are converted to the declared `bool`, `int` or `float`."""
+
+import dataclasses
+import functools
+from decimal import Decimal
+
+import msgspec
+import numpy as np
+import pytest
+
+import rpcfw
+from rpcfw._core.codec import plan_of
+from rpcfw._core.codec.plan import json_encoder
+from rpcfw._protocols.protobuf.method import proto_method
+
+
+class Tensor:
+    """Has the interface of a PyTorch scalar, whose dtype differs from numpy's."""
+
+    dtype = object()
+
+    def __float__(self):
+        return 1.5
+
+    def tolist(self):
+        return 1.5
+
+
+CONVERTED = [
+    (Decimal("1.5"), 1.5),
+    (np.float32(1.5), 1.5),
+    (Tensor(), 1.5),
+    (Decimal(3), 3),
+    (Decimal(f"{2**60 + 1}.00"), 2**60 + 1),
+    (np.float64(3), 3),
+    (np.True_, 1),
+    (1, True),
+    (np.int8(0), False),
+    (Decimal(1), True),
+    (1.0, True),
+]
+NOT_INTEGERS = [Decimal("3.5"), 3.5, Decimal("NaN"), float("inf"), Decimal("1e999999999"), "many"]
+
+
+@functools.cache
+def protobuf_codec(declared):
+    @rpcfw.service
+    class Reports:
+        async def get(self) -> declared: ...
+
+    return proto_method(rpcfw.spec_of(Reports).methods["get"])
+
+
+def in_protobuf(declared, value):
+    codec = protobuf_codec(declared)
+    return codec.decode_result(codec.encode_result(value))
+
+
+def in_msgpack(declared, value):
+    return plan_of(declared).decode(plan_of(declared).encode(value))
+
+
+def in_json(declared, value):
+    return msgspec.json.decode(json_encoder(declared)(value), type=declared)
+
+
+@functools.cache
+def report_of(declared):
+    return dataclasses.make_dataclass("Report", [("value", declared)])
+
+
+@pytest.mark.parametrize("send", [in_protobuf, in_msgpack, in_json])
+@pytest.mark.parametrize(("number", "expected"), CONVERTED)
+def test_a_number_is_converted_as_a_result_and_in_a_stand_in(send, number, expected):
+    cls = type(expected)
+    assert repr(send(cls, number)) == repr(expected)
+    assert repr(send(cls | None, number)) == repr(expected)
+    assert send(report_of(cls), {"value": number}).value == expected
+    assert send(report_of(list[cls]), {"value": [number]}).value == [expected]
+
+
+@pytest.mark.parametrize("send", [in_protobuf, in_json])
+@pytest.mark.parametrize(("number", "expected"), CONVERTED)
+def test_a_number_is_converted_in_a_collection_and_in_an_instance(send, number, expected):
+    cls = type(expected)
+    report = report_of(cls)
+    assert send(list[cls], [number]) == [expected]
+    assert send(dict[str, cls], {"a": number}) == {"a": expected}
+    assert send(report, report(number)) == report(expected)
+
+
+@pytest.mark.parametrize("send", [in_protobuf, in_msgpack, in_json])
+@pytest.mark.parametrize("number", NOT_INTEGERS)
+def test_a_number_is_never_rounded_to_an_integer(send, number):
+    for declared, value in ((int, number), (list[int], [number])):
+        with pytest.raises(ValueError, match=r"int|NaN"):
+            send(declared, value)
+
+
+@pytest.mark.parametrize("send", [in_protobuf, in_msgpack, in_json])
+@pytest.mark.parametrize(("declared", "value"), [(bool, 2), (float, "1.5"), (int, np.timedelta64(1, "ns"))])
+def test_another_kind_of_value_is_rejected(send, declared, value):
+    with pytest.raises(ValueError, match=declared.__name__):
+        send(declared, value)
