@@ -89,6 +89,8 @@ KINDS = {
     "iterable of models": Kind(Iterable[Part] | None, None, [[{"size": 1}]]),
     "nested iterable": Kind(list[Turn], ..., [[{"role": "a", "content": [1]}]]),
     "iterable in an untagged union": Kind(list[str] | Iterable[Turn], ..., [[{"role": "a", "content": [1]}]]),
+    "text for an iterable": Kind(str | Iterable[Part], ..., ["text", [{"size": 1}]]),
+    "list for an iterable": Kind(list[str] | Iterable[Part], ..., [["a"]]),
     "union as key": Kind(dict[int | str, int], ..., [{1: 2, "a": 3, "7": 4, '"b"': 5}]),
     "None as key": Kind(dict[str | None, int], ..., [{None: 1}, {"null": 2}]),
     "untagged union as key": Kind(dict[str | UUID, int], ..., [{"a": 3}]),

@@ -67,6 +67,7 @@ from rpcfw._core.tree.traits import (
     has_note,
     is_encoded,
     is_foreign,
+    is_iterable,
     is_secret,
     is_table,
     is_unknown_to_pydantic,
@@ -187,6 +188,9 @@ def _validator_after_unions(node: Node) -> Convert:
 
 def pydantic_reads_json(node: Node) -> bool:
     """Return whether pydantic can create all parts of a type in its JSON mode."""
+    # In that mode, `Iterable` takes the values of other union members, such as the text in `str | Iterable[Part]`.
+    if node.holds(is_iterable):
+        return False
     return not node.holds(is_unknown_to_pydantic) and not node.holds(is_table)
 
 
