@@ -9,6 +9,7 @@ import sys
 import types
 from typing import NamedTuple
 
+from rpcfw._core.hints.pydantic_versions import is_pydantic_before
 from tests.values.samples import FORMS, LEAVES, Sampler, forms_of
 from tests.values.shapes import PYDANTIC, RECORDS, SETS, Member, Shape
 
@@ -236,6 +237,8 @@ class Program:
         if scope.modes and kind in (*VALIDATED, "dataclass", "struct") and rng.random() < 0.25:
             shape.hooks = [f"{rng.choice(scope.modes) if is_model else 'post_init'}{next(self._ids)}"]
         scope = scope.below(shape.hooks)._replace(in_model=scope.in_model or is_model)
+        if kind == "named tuple" and scope.in_model and is_pydantic_before(2, 14):  # rejected at startup
+            scope = scope._replace(modes=tuple(mode for mode in scope.modes if mode != "serializer"))
         if kind == "root model":
             shape.fields = [Member("root", self._shape(scope), "root", "root")]
             self._classes.append(f"class {name}(RootModel[{shape.fields[0].shape.text}]):\n    pass\n")

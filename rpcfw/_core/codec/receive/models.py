@@ -28,6 +28,7 @@ from rpcfw._core.codec.common.errors import PlacedError, shown
 from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
 from rpcfw._core.codec.common.instances import blank
 from rpcfw._core.codec.common.marks import PREFIX, without_marks
+from rpcfw._core.codec.common.validators import keeping_names
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.limits.fail_fast import fails_fast, json_validator, python_validator
 from rpcfw._core.codec.limits.protobuf import count_message
@@ -184,6 +185,11 @@ def _validator_after_unions(node: Node) -> Convert:
     if needs_aliases(schema):
         validate = then(Aliases(schema).convert, python_validator(node))
     return then(_input_of(node, BUILT_IN), validate)
+
+
+@per_node
+def _dataclass_validator(node: Node) -> Callable[..., object]:
+    return keeping_names(node.cls.__pydantic_validator__.validate_python)
 
 
 def pydantic_reads_json(node: Node) -> bool:
@@ -405,7 +411,7 @@ class _ModelInput(Walker):
         if not isinstance(data, dict):
             return data
         names = {} if self.dialect.is_json else {"by_alias": False, "by_name": True}
-        return cls.__pydantic_validator__.validate_python(data, self_instance=blank(cls), **names)
+        return _dataclass_validator(node_of(cls))(data, self_instance=blank(cls), **names)
 
     def _read_custom(self, node: Custom, value: object) -> object:
         try:

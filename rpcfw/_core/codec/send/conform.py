@@ -14,7 +14,7 @@ import contextlib
 import dataclasses
 import decimal
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -25,6 +25,7 @@ from rpcfw._core.codec.common.functions import Convert, at, same, then
 from rpcfw._core.codec.common.instances import blank, construct
 from rpcfw._core.codec.common.iterables import keep_items
 from rpcfw._core.codec.common.marks import without_marks
+from rpcfw._core.codec.common.validators import keeping_names
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.receive.constraints import with_validators
 from rpcfw._core.codec.receive.explanations import explained
@@ -533,10 +534,15 @@ def _leniently(node: Node, convert: Convert) -> Convert:
             return convert(value)
         except PlacedError:
             with contextlib.suppress(ValueError, TypeError):
-                return adapter_of(node.bare).validate_python(as_input(value), by_alias=False, by_name=True)
+                return _value_validator(node.bare)(as_input(value), by_alias=False, by_name=True)
             raise
 
     return convert_leniently
+
+
+@per_node
+def _value_validator(node: Node) -> Callable[..., object]:
+    return keeping_names(adapter_of(node).validator.validate_python)
 
 
 def _needs_from_attributes(model: Record, value: object) -> bool:
@@ -558,7 +564,7 @@ def _reads_more_than_fields(model: Node) -> bool:
 def _row_validator(model: Record) -> Convert:
     has_own = has_own_model_validate(model.cls)
     validate = model.cls.model_validate if has_own else adapter_of(model).validator.validate_python
-    return explained(model, functools.partial(validate, from_attributes=True, by_name=True))
+    return explained(model, functools.partial(keeping_names(validate), from_attributes=True, by_name=True))
 
 
 def _from_row(model: Record, row: object) -> object:
