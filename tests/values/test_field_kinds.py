@@ -28,6 +28,7 @@ import rpcfw
 from rpcfw._core.codec import MessageError, plan_of
 from rpcfw._core.codec.plan import json_encoder
 from rpcfw._core.interface import spec_of
+from rpcfw._core.result_checks import checks_of
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from tests.protocols.mcp import raw as mcp
@@ -305,3 +306,19 @@ def test_bare_base_model_is_rejected():
 def test_iterable_outside_a_model_is_rejected():
     with pytest.raises(rpcfw.InterfaceError, match=r"use list\[\.\.\.\]"):
         service_of(Turn)
+
+
+@pytest.mark.parametrize("stored", [False, True])
+def test_an_untyped_argument_keeps_its_excluded_fields(stored):
+    plan = plan_of(dict[str, Any], reveal=True, stored=stored)
+    assert plan.decode(plan.encode({"account": ADA}))["account"]["password"] == ADA.password
+
+
+def test_an_excluded_reference_to_the_parent_passes_the_check_before_a_commit():
+    class Folder(BaseModel):
+        parent: "Folder | None" = Field(None, exclude=True)
+        children: "list[Folder]" = []
+
+    root = Folder()
+    root.children.append(Folder(parent=root))
+    assert checks_of(list[Folder]).problem_of([root]) is None

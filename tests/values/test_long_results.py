@@ -3,7 +3,7 @@
 import datetime
 import json
 import math
-from typing import Annotated, Any
+from typing import Annotated, Any, Generic, TypeVar
 
 import pydantic
 import pytest
@@ -23,6 +23,9 @@ class User(pydantic.BaseModel):
 
 class Account(User):
     password: str = "hunter2"
+
+
+AnyUser = TypeVar("AnyUser", bound=User)
 
 
 class Robot(pydantic.BaseModel):
@@ -75,6 +78,9 @@ def test_rows_are_filtered_without_being_converted_one_by_one(monkeypatch, decla
     [
         User | None,
         User | Robot,
+        AnyUser,
+        AnyUser | None,
+        Annotated[AnyUser, "note"],
         pydantic.SerializeAsAny[User],
         pydantic.SkipValidation[User],
         Annotated[User, pydantic.PlainSerializer(lambda user: user)],
@@ -137,3 +143,19 @@ def test_an_earlier_result_does_not_change_the_check_of_a_union():
     invalid = Robot.model_construct(serial=None)
     checks_of(User).is_acceptable(invalid)
     assert not checks_of(Robot | User).is_acceptable(invalid)
+
+
+def test_a_generic_model_without_arguments_only_sends_the_fields_of_the_bound():
+    class Box(pydantic.BaseModel, Generic[AnyUser]):
+        item: AnyUser
+
+    assert json.loads(json_encoder(Box)(Box(item=ACCOUNTS[0]))) == {"item": NAMES[0]}
+
+
+def test_a_detached_row_is_sent_without_the_column_that_its_update_has_expired():
+    row = MemberRow(name="ann")
+    sqlalchemy.orm.make_transient_to_detached(row)
+    with sqlmodel.Session() as session:
+        session.add(row)
+        session.expire(row, ["name"])
+    assert json.loads(json_encoder(dict[str, Any])({"row": row})) == {"row": {"password": "hunter2"}}

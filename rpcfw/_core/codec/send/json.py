@@ -17,7 +17,7 @@ import json
 import math
 import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -269,12 +269,20 @@ def _may_be_unknown(node: Node) -> bool:
     return has_extra or isinstance(node, Anything) or is_unknown_to_pydantic(node)
 
 
+def _is_type_variable(node: Node) -> bool:
+    """Return whether a type stands for the bound of a variable, whose values pydantic writes like those of `Any`."""
+    return isinstance(node.declared, TypeVar) or (
+        node.wrapped is not None and _is_type_variable(node.wrapped)
+    )
+
+
 def _may_reveal_subclass(node: Node) -> bool:
     """Return whether anything but the plain serializer of a declared model may receive an instance of a subclass."""
     if not node.holds(Model):
         return False
     if (
         len(node.members) > 1
+        or _is_type_variable(node)
         or writes_own_classes(node)
         or any(hasattr(note, _SCHEMA_HOOK) for note in node.notes)
     ):

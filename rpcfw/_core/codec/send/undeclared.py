@@ -127,9 +127,14 @@ def _row_rule(rules: Rules, cls: Any) -> Rule:
 
 def _load_expired(columns: frozenset[str], row: object) -> bool:
     state = sys.modules["sqlalchemy"].inspect(row, raiseerr=False)
+    if state is None:
+        return True
+    # A flush expires a column such as one with `onupdate`. The row is still useful if that cannot be loaded.
+    if not state.expired and (state.detached or state.async_session is not None):
+        return True
     for name in columns:
         # A column that the query has left out is not expired, and stays out.
-        if state is not None and name in state.expired_attributes:
+        if name in state.expired_attributes:
             getattr(row, name)
     return True
 
