@@ -24,7 +24,6 @@ _NO_LIFESPAN = (
     "shutdown will not wait for after_reply() work, because the lifespan was not started; pass it to the parent "
     "application, as in FastAPI(lifespan=rpc_app.lifespan)"
 )
-_IN_TESTS = "in a test, use `with TestClient(app):` or `async with rpc_app.lifespan():`"
 
 
 class AsgiApp:
@@ -35,23 +34,14 @@ class AsgiApp:
         server, _ = self._create()  # this also validates the arguments
         self._has_lifespan = server.has_lifespan
         self._running: dict[asyncio.AbstractEventLoop, asyncio.Future[tuple[Server, Application]]] = {}
-        # The tasks of the servers that a request has started.
-        self._tasks: dict[asyncio.AbstractEventLoop, asyncio.Task[None]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: Any = None) -> AsyncIterator[None]:
         """Start the services, and shut them down gracefully on exit. Pass this as ``FastAPI(lifespan=...)``."""
         # `app` is unused. Starlette and FastAPI pass it to every lifespan.
-        # On an event loop that tests share, an earlier request may have started a server without the lifespan.
-        if task := self._tasks.get(asyncio.get_running_loop()):
-            task.cancel()
-            await asyncio.wait([task])
-        async with self._serving(*self._create()):
-            yield
-
-    @contextlib.asynccontextmanager
-    async def _serving(self, server: Server, http: Http) -> AsyncIterator[None]:
         loop = asyncio.get_running_loop()
+        server, http = self._create()
         # If a request has triggered the start, `_ensure_started` has already created the future and is waiting for it.
         started = self._running.setdefault(loop, loop.create_future())
         try:
@@ -76,22 +66,15 @@ class AsgiApp:
         if scope["type"] == "lifespan":
             await self._follow_lifespan(receive, send)
         elif scope["type"] == "http":
-            if self._has_lifespan and asyncio.get_running_loop() not in self._running:
-                self._report_missing_lifespan(scope)
             server, application = await self._ensure_started()
             await AsgiExchange(scope).run(application, receive, send, server.limits)
         else:
             # The only other type of scope is a WebSocket, which is not supported.
             await send({"type": "websocket.close"})
 
-    def _create(self, **overrides: object) -> tuple[Server, Http]:
+    def _create(self) -> tuple[Server, Http]:
         http = copy.copy(self._http)
-        options = {
-            "listen": [],
-            **self._options,
-            **overrides,
-            "protocols": [http, *self._options.get("protocols", ())],
-        }
+        options = {"listen": [], **self._options, "protocols": [http, *self._options.get("protocols", ())]}
         transactions = options.pop("transactions", None)
         server = (serve if transactions is None else transactions.serve)(*self._implementations, **options)
         server._host.is_mounted = True
@@ -103,30 +86,23 @@ class AsgiApp:
         """Return the running server. A mounted application receives no lifespan events, so start it if necessary."""
         loop = asyncio.get_running_loop()
         if loop not in self._running:
+            if self._has_lifespan:
+                raise RuntimeError(
+                    "the services have a lifespan that was not started; pass it to the parent application, "
+                    "as in FastAPI(lifespan=rpc_app.lifespan); "
+                    "in a test, use `with TestClient(app):` or `async with rpc_app.lifespan():`"
+                )
             self._running[loop] = loop.create_future()
             # The server outlives this request, so it must not inherit the request's context variables.
             task = loop.create_task(self._run_until_cancelled(), context=contextvars.Context())
-            self._tasks[loop] = task
-            task.add_done_callback(lambda _: self._tasks.pop(loop, None))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
         started = self._running[loop]
         return started.result() if started.done() else await shielded(started)
 
-    def _report_missing_lifespan(self, scope: Message) -> None:
-        """Warn that the lifespan is skipped, as FastAPI skips it. Raises RuntimeError if that cannot be intended."""
-        # Frameworks such as Starlette add "app" to the scope. Other parents only set the mount point.
-        has_parent = "app" in scope or scope.get("root_path")
-        if has_parent or self._options.get("transactions") is not None:
-            raise RuntimeError(
-                "the services have a lifespan that was not started; pass it to the parent application, "
-                f"as in FastAPI(lifespan=rpc_app.lifespan); {_IN_TESTS}"
-            )
-        warn_once(
-            f"the lifespan is skipped, because no ASGI lifespan event was received; to run it {_IN_TESTS}"
-        )
-
     async def _run_until_cancelled(self) -> None:
-        server, http = self._create(lifespan=None)
-        async with self._serving(server, http):
+        async with self.lifespan():
+            server, _ = self._running[asyncio.get_running_loop()].result()
             server._background.warning = _NO_LIFESPAN
             await asyncio.Event().wait()
 

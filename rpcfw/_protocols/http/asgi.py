@@ -141,7 +141,7 @@ class AsgiExchange(Exchange):
                     message = await receive()
                 if message["type"] != "http.request":
                     # Keep waiting for the response, so that ASGI middleware does not release the handler's resources.
-                    if isinstance(self.listener, HttpCall) and self.listener.ignores_disconnect:
+                    if self._continue_without_client(is_body_complete):
                         return
                     self._is_abandoned = not self.started
                     break
@@ -165,6 +165,22 @@ class AsgiExchange(Exchange):
         except Exception as failure:
             self._failure = failure
         self._disconnect()
+
+    def _continue_without_client(self, is_body_complete: bool) -> bool:
+        """Return whether the call outlives its client. Start it if it only waits for an empty body."""
+        call = self.listener
+        if not isinstance(call, HttpCall):
+            return False
+        # An ASGI server may report the disconnect in place of the empty body.
+        if not is_body_complete and self._has_no_body() and not call.codec.operation.cancel_on_disconnect:
+            call.on_body_end()
+        return call.ignores_disconnect
+
+    def _has_no_body(self) -> bool:
+        if "content-length" in self.headers:
+            return self.headers["content-length"] == "0"
+        # In HTTP/2, a body needs no header.
+        return self._scope.get("http_version") in ("1.0", "1.1") and "transfer-encoding" not in self.headers
 
     def _is_truncated(self, received: int) -> bool:
         """Return whether the ASGI server lost a part of the body, as httptools does after an Upgrade header."""

@@ -379,16 +379,19 @@ async def test_the_option_decides_whether_a_closed_socket_cancels_the_handler(wa
 
 
 @pytest.mark.parametrize("framework", ["fastapi", "rpcfw"])
+@pytest.mark.parametrize("is_gone_at_once", [False, True])
 @virtual_time
-async def test_asgi_middleware_surrounds_a_handler_whose_client_has_disconnected(framework):
+async def test_asgi_middleware_surrounds_a_handler_whose_client_has_disconnected(framework, is_gone_at_once):
     orders = Orders()
     original = fastapi.FastAPI()
     original.post("/orders")(orders.place)
     ported = http.asgi(orders, http=http.Http(cancel_on_disconnect=False))
     received, sent = asyncio.Queue(), asyncio.Queue()
-    received.put_nowait({"type": "http.request"})
+    if not is_gone_at_once:
+        received.put_nowait({"type": "http.request"})
     received.put_nowait({"type": "http.disconnect"})
     scope = {"type": "http", "method": "POST", "path": "/orders", "query_string": b"", "headers": []}
+    scope["http_version"] = "1.1"
     async with ported.lifespan():
         asyncio.get_running_loop().call_later(10, orders.paid.set)
         await (original if framework == "fastapi" else ported)(scope, received.get, sent.put)
@@ -410,26 +413,12 @@ async def get_status(app):
         return (await web.get("/status")).json()
 
 
-def test_a_test_client_without_lifespan_events_skips_the_lifespan_as_in_fastapi(caplog):
-    events = []
-
-    @contextlib.asynccontextmanager
-    async def connect(app=None):
-        events.append("connected")
-        yield
-
-    original = fastapi.FastAPI(lifespan=connect)
-    original.get("/status")(Status().read)
-    ported = http.asgi(Status(), lifespan=[connect])
-
-    async def main():
-        assert [await get_status(original), await get_status(ported), events] == ["ok", "ok", []]
-        async with ported.lifespan():  # a later test on the same event loop
-            assert [await get_status(ported), events] == ["ok", ["connected"]]
+async def test_the_error_for_a_test_client_without_lifespan_events_shows_what_works():
+    ported = http.asgi(Status(), lifespan=[contextlib.AsyncExitStack])
+    async with ported.lifespan():
         assert await get_status(ported) == "ok"
-
-    asyncio.run(main())
-    assert "async with rpc_app.lifespan()" in caplog.text
+    with pytest.raises(RuntimeError, match=r"async with rpc_app\.lifespan\(\)"):
+        await get_status(ported)
 
 
 async def test_the_error_for_a_parent_without_the_lifespan_shows_how_to_test():

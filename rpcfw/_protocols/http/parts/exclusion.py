@@ -5,6 +5,7 @@ As in FastAPI, only the fields of classes are omitted. None stays in a list, and
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import functools
 
@@ -99,7 +100,7 @@ class _ExcludingWriter(_Writer):
             return value
         if isinstance(value, dict):
             return {key: self._untyped(part) for key, part in value.items()}
-        if isinstance(value, list | tuple | set | frozenset):
+        if isinstance(value, list | tuple | set | frozenset | collections.deque):
             return [*map(self._untyped, value)]
         if serializer := getattr(cls, "__pydantic_serializer__", None):
             return msgspec.Raw(self._with_options(serializer.to_json)(value))
