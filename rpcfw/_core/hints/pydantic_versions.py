@@ -8,10 +8,9 @@ from rpcfw._core.hints.written import annotations_of
 
 
 def is_pydantic_before(major: int, minor: int) -> bool:
-    """Return whether the installed pydantic is older than a release. This imports pydantic."""
-    from pydantic import VERSION
-
-    return tuple(map(int, VERSION.split(".")[:2])) < (major, minor)
+    """Return whether pydantic is older than a release. The caller has one of its types, so it is already loaded."""
+    version = sys.modules["pydantic"].VERSION
+    return tuple(map(int, version.split(".")[:2])) < (major, minor)
 
 
 def extra_annotation(model: Any) -> object:
@@ -21,14 +20,13 @@ def extra_annotation(model: Any) -> object:
         return info.annotation if info else None
     if model.model_config.get("extra") != "allow":
         return None
-    from pydantic._internal._model_construction import unpack_lenient_weakvaluedict
-
+    unpack = sys.modules["pydantic._internal._model_construction"].unpack_lenient_weakvaluedict
     for base in model.__mro__:
         annotation = annotations_of(base).get("__pydantic_extra__")
         if annotation is None or base.__module__ == "pydantic.main":
             continue
         module_names = getattr(sys.modules.get(base.__module__), "__dict__", {})
-        local_names = unpack_lenient_weakvaluedict(getattr(base, "__pydantic_parent_namespace__", None)) or {}
+        local_names = unpack(getattr(base, "__pydantic_parent_namespace__", None)) or {}
         scope = Scope(base, {**module_names, base.__name__: base}, local_names)
         [(_, resolved)] = scope.resolve({"__pydantic_extra__": annotation})
         return resolved

@@ -248,15 +248,19 @@ def test_an_unbound_type_variable_of_a_model_stands_for_its_bound() -> None:
     assert field_of(Total) == INT
 
 
-def test_only_a_table_can_have_none_as_the_default_of_any_field() -> None:
+def test_only_a_pydantic_class_can_have_none_as_the_default_of_any_field() -> None:
     class Draft(sqlmodel.SQLModel):
         id: int = sqlmodel.Field(default=None, primary_key=True)
 
     class UnsavedRow(Draft, table=True): ...
 
-    assert field_of(UnsavedRow) == INT
+    @dataclasses.dataclass
+    class Plain:
+        id: int = None
+
+    assert field_of(UnsavedRow) == field_of(Draft) == INT
     with pytest.raises(InterfaceError, match=r"add `\| None` to the annotation"):
-        schema_of(Draft)
+        schema_of(Plain)
 
 
 def test_an_enum_that_inherits_from_a_dataclass_is_rejected() -> None:
