@@ -29,7 +29,13 @@ from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.spec import CallKind, MethodSpec
 from rpcfw._core.result_copy import encode_copy
 from rpcfw._core.tree import Node, Record, Reference, node_of
-from rpcfw._core.tree.traits import has_serializers, holds_secrets, is_array, reads_secrets
+from rpcfw._core.tree.traits import (
+    has_excluded_fields,
+    has_serializers,
+    holds_secrets,
+    is_array,
+    reads_secrets,
+)
 from rpcfw.errors import Code, InterfaceError, RpcError, ServiceError
 
 ERROR_ARGS: Any = list[str | int | float | bool | None]
@@ -169,7 +175,8 @@ class ErrorCodec:
         # Only the default text is withheld. A class with its own `__str__` decides what to show.
         if self.plan is None or type(error).__str__ not in (ServiceError.__str__, Exception.__str__):
             return str(error)
-        return "" if _hides_values(node_of(self.plan.type)) else str(error)
+        values: list[object] = [getattr(error, name, None) for name in self.plan.names]
+        return "" if _hides_values(node_of(self.plan.type)) or _excludes_fields(values) else str(error)
 
     def create(self, values: Sequence[Any]) -> Exception:
         """Return the error for received values."""
@@ -204,6 +211,25 @@ class ErrorCodec:
 def _hides_values(node: Node) -> bool:
     """Return whether a type has a serializer or a secret, whose original value `str(error)` could reveal."""
     return node.holds(has_serializers) or holds_secrets(node)
+
+
+def _excludes_fields(values: list[object]) -> bool:
+    """Return whether some values contain a model with an excluded field, which its `repr` shows."""
+    pending = list(values)
+    seen: set[int] = set()
+    for value in pending:  # the parts of each value are appended
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        if isinstance(value, dict):
+            pending += value.values()
+        elif isinstance(value, list | tuple | set | frozenset):
+            pending += value
+        elif isinstance(node := node_of(type(value)), Record):
+            if has_excluded_fields(node):
+                return True
+            pending += [getattr(value, field.attribute, None) for field in node.fields]
+    return False
 
 
 def _signature_nodes(spec: MethodSpec) -> list[Node]:

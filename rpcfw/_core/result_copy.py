@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -18,9 +17,10 @@ import msgspec
 
 from rpcfw._core.codec import MessageError, json_encoder, plan_of
 from rpcfw._core.codec.common.arrays import receiving_arrays
+from rpcfw._core.codec.common.packing import encode_value
 from rpcfw._core.codec.plan import in_one_buffer
 from rpcfw._core.codec.send.json import with_declared_scalars, with_untyped_json
-from rpcfw._core.codec.send.undeclared import is_untyped
+from rpcfw._core.codec.send.undeclared import MessageReplacer, is_untyped
 from rpcfw._core.hints import SETS
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Node, PydanticClass, Record, node_of, per_node
@@ -49,7 +49,12 @@ def encode_copy(declared: Any, result: Any) -> bytes:
     masked = copy = encode(result)
     # The search for the mask finds secrets that the type does not declare, such as one in a model's `Any` field.
     if holds_secrets(node) or (node.holds(PydanticClass) and b"**********" in masked):
-        reveal = functools.partial(in_one_buffer(plan_of(declared, reveal=True, stored=True).encode), result)
+
+        def reveal() -> bytes:
+            # A model in an `Any` is decoded as a dict, which would no longer hide its excluded fields.
+            sent = MessageReplacer(_as_sent, _as_sent).of(node)(result)
+            return in_one_buffer(plan_of(declared, reveal=True, stored=True).encode)(sent)
+
         if _needs_secrets(declared, result, masked, reveal):
             copy = reveal()
             # Decoding can move a secret into a field that is not masked, such as a `str`. A value leaks if it is in
@@ -66,6 +71,10 @@ def encode_copy(declared: Any, result: Any) -> bytes:
                 "a copy would apply a serializer inside Json[...] twice; remove Json or the serializer"
             )
     return copy
+
+
+def _as_sent(message: object) -> object:
+    return msgspec.msgpack.decode(encode_value(message))
 
 
 def encode_copy_for_json(declared: Any, result: Any, copy: bytes) -> bytes:

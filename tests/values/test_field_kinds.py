@@ -18,6 +18,7 @@ from pydantic import (
     Field,
     HttpUrl,
     PlainSerializer,
+    SecretStr,
     create_model,
     field_serializer,
     model_serializer,
@@ -28,7 +29,9 @@ import rpcfw
 from rpcfw._core.codec import MessageError, plan_of
 from rpcfw._core.codec.plan import json_encoder
 from rpcfw._core.interface import spec_of
+from rpcfw._core.method_codec import codec_of
 from rpcfw._core.result_checks import checks_of
+from rpcfw._core.result_copy import encode_copy
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from tests.protocols.mcp import raw as mcp
@@ -322,3 +325,28 @@ def test_an_excluded_reference_to_the_parent_passes_the_check_before_a_commit():
     root = Folder()
     root.children.append(Folder(parent=root))
     assert checks_of(list[Folder]).problem_of([root]) is None
+
+
+@pytest.mark.parametrize("declared", [list[Account], Any])
+def test_the_text_of_an_error_does_not_show_an_excluded_field(declared):
+    class Locked(rpcfw.ServiceError):
+        accounts: declared
+
+    @rpcfw.service
+    class Accounts:
+        @rpcfw.method(raises=[Locked])
+        async def open(self) -> None: ...
+
+    error = Locked([ADA])
+    assert ADA.password in str(error)
+    assert codec_of(rpcfw.spec_of(Accounts).methods["open"]).errors["Locked"].text(error) == ""
+
+
+def test_a_copy_that_needs_its_secrets_omits_untyped_excluded_fields():
+    class Session(BaseModel):
+        token: SecretStr = Field(min_length=12)
+        owner: Any
+
+    copy = encode_copy(Session, Session(token="a" * 12, owner=ADA))
+    assert b"a" * 12 in copy
+    assert ADA.password.encode() not in copy

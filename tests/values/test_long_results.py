@@ -9,6 +9,7 @@ import pydantic
 import pytest
 import sqlalchemy
 import sqlmodel
+from typing_extensions import TypeAliasType
 
 from rpcfw._core.codec import json_encoder
 from rpcfw._core.codec.send.conform import _ModelMaker
@@ -79,6 +80,7 @@ def test_rows_are_filtered_without_being_converted_one_by_one(monkeypatch, decla
         User | None,
         User | Robot,
         AnyUser,
+        TypeAliasType("Optional", AnyUser | None, type_params=(AnyUser,)),
         AnyUser | None,
         Annotated[AnyUser, "note"],
         pydantic.SerializeAsAny[User],

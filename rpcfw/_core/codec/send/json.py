@@ -271,9 +271,11 @@ def _may_be_unknown(node: Node) -> bool:
 
 def _is_type_variable(node: Node) -> bool:
     """Return whether a type stands for the bound of a variable, whose values pydantic writes like those of `Any`."""
-    return isinstance(node.declared, TypeVar) or (
-        node.wrapped is not None and _is_type_variable(node.wrapped)
-    )
+    if isinstance(node.declared, TypeVar):
+        return True
+    if getattr(node.declared, "__parameters__", ()) and node.is_alias:
+        return True
+    return node.wrapped is not None and _is_type_variable(node.wrapped)
 
 
 def _may_reveal_subclass(node: Node) -> bool:
