@@ -20,6 +20,7 @@ FOLDER = ROOT / ".venv-lowest"
 EXCEPTIONS = {
     "opentelemetry-api": "the FastAPI of examples/shop requires a newer version",
     "pydantic-core": "pydantic selects its version",
+    "typing-extensions": "the anyio that pytest accepts requires a newer version",
 }
 """The dependencies that are not pinned, each with the reason."""
 

@@ -154,7 +154,11 @@ TIGHTENED = [
     added(Decimal, Field(max_digits=2), Decimal(123)),
     added(Annotated[Decimal, Field(decimal_places=2)], Field(decimal_places=1), Decimal("1.25")),
     added(float | None, Field(allow_inf_nan=False), float("inf")),
-    added(str, p.StringConstraints(ascii_only=True), "é"),
+    *(
+        [added(str, p.StringConstraints(ascii_only=True), "é")]
+        if hasattr(p.StringConstraints, "ascii_only")
+        else []
+    ),
     added(str, at.Predicate(str.islower), "A"),
     added(str, at.Gt("b"), "a"),
     added(Any, at.MaxLen(1), "ab"),
