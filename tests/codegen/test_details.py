@@ -22,6 +22,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import core_schema
 
 import rpcfw
+from rpcfw._core.hints.pydantic_versions import is_pydantic_before
 from rpcfw._core.interface import service_schema
 from rpcfw._core.interface.contract import contract_schema
 from rpcfw._core.interface.implementation import implemented_class_spec
@@ -154,17 +155,11 @@ TIGHTENED = [
     added(Decimal, Field(max_digits=2), Decimal(123)),
     added(Annotated[Decimal, Field(decimal_places=2)], Field(decimal_places=1), Decimal("1.25")),
     added(float | None, Field(allow_inf_nan=False), float("inf")),
-    *(
-        [added(str, p.StringConstraints(ascii_only=True), "é")]
-        if hasattr(p.StringConstraints, "ascii_only")
-        else []
-    ),
     added(str, at.Predicate(str.islower), "A"),
     added(str, at.Gt("b"), "a"),
     added(Any, at.MaxLen(1), "ab"),
     added(Literal[1, 2] | None, at.Le(1), 2),
     added(Annotated[int, at.Gt(0)], at.Ge(5), 1),
-    added(dt.timedelta, at.MultipleOf(dt.timedelta(hours=1)), dt.timedelta(minutes=1)),
     added(p.AnyUrl, p.UrlConstraints(allowed_schemes=["https"]), p.AnyUrl("ftp://a")),
     added(p.AnyUrl, p.UrlConstraints(host_required=True), p.AnyUrl("file:///a")),
     (p.AnyUrl, p.HttpUrl, p.AnyUrl("ftp://a")),
@@ -176,6 +171,11 @@ TIGHTENED = [
     (dict[str, int], dict[at.LowerCase[str], int], {"A": 1}),
     (sku(2), sku(1), "ab"),
 ]
+if not is_pydantic_before(2, 14):  # older versions lack or ignore these constraints
+    TIGHTENED += [
+        added(str, p.StringConstraints(ascii_only=True), "é"),
+        added(dt.timedelta, at.MultipleOf(dt.timedelta(hours=1)), dt.timedelta(minutes=1)),
+    ]
 
 
 async def assert_newly_rejected(old, new, value):
