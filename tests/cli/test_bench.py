@@ -193,10 +193,14 @@ def test_it_makes_exactly_the_calls_that_it_reports(bench: Bench, options: list[
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--processes", "2"]])
 def test_the_warm_up_is_not_counted(bench: Bench, options: list[str]) -> None:
-    before = bench.made()
-    told = bench.told("shop.Counter.add", "first=1", "--calls", "50", "--warm-up", "0.05", *options)
-    assert told["calls"] == 50
-    assert bench.made() - before > 50
+    # On a busy machine, a short warm-up can end before its first call is sent.
+    for seconds in ("0.05", "1", "10"):
+        before = bench.made()
+        told = bench.told("shop.Counter.add", "first=1", "--calls", "50", "--warm-up", seconds, *options)
+        assert told["calls"] == 50
+        if bench.made() - before > 50:
+            return
+    pytest.fail("the warm-up made no call")
 
 
 @pytest.mark.slow
