@@ -91,25 +91,28 @@ def _changes(files: Sequence[GeneratedFile]) -> list[StaleFile]:
     found: list[StaleFile] = []
     for file in files:
         present = _read(file.path)
-        if present is not None and present != file.text:
+        if present == file.text:
+            continue
+        if present is not None:
             _check_ours(file, present)
-        if present != file.text:
-            reason: Literal["stale", "missing"] = "stale" if present is not None else "missing"
-            found.append(
-                StaleFile(file.path, reason, _diff(file.path, present or "", file.text), file.command)
-            )
+        reason: Literal["stale", "missing"] = "stale" if present is not None else "missing"
+        found.append(StaleFile(file.path, reason, _diff(file.path, present or "", file.text), file.command))
+    for path in _leftovers(files):
+        found.append(StaleFile(path, "left over", _diff(path, _read(path) or "", ""), files[0].command))
+    return sorted(found, key=lambda change: change.path)
+
+
+def _leftovers(files: Sequence[GeneratedFile]) -> list[Path]:
+    """Return the generated files on disk whose source is gone."""
     modules = [file.path for file in files if file.path.suffix == ".py" and not is_lock(file.path.name)]
     leftovers = {path for file in files for path in file.leftovers if path.exists()}
     for folder in {path.parent for path in modules}:
         for path in sorted(set(folder.glob("*.py")) - {file.path for file in files}):
             if _is_related(_target_in(_read(path) or ""), _target_in(files[0].text)):
                 leftovers.add(path)
-    for path in leftovers:
-        # If the file system ignores case, the old name of a file may still refer to a current file.
-        if any(file.path.exists() and file.path.samefile(path) for file in files):
-            continue
-        found.append(StaleFile(path, "left over", _diff(path, _read(path) or "", ""), files[0].command))
-    return sorted(found, key=lambda change: change.path)
+    # If the file system ignores case, the old name of a file may still refer to a current file.
+    current = [file.path for file in files if file.path.exists()]
+    return [path for path in leftovers if not any(map(path.samefile, current))]
 
 
 def _read(path: Path) -> str | None:

@@ -33,9 +33,9 @@ _UNESCAPED: Final = string.punctuation.replace("%", "") + " "
 _MAX_MESSAGE_BYTES: Final = 2048
 """gRPC clients reject more than 8 KiB of trailers by default, and the message is sent twice."""
 _TRAILER_ROOM_BYTES: Final = 8192 - 320
-"""What a default client accepts, besides the standard headers of a failed call."""
+"""A client's default limit for trailers, minus the size of the standard headers of a failed call."""
 _FIELD_OVERHEAD_BYTES: Final = 32
-"""What HTTP/2 adds to the size of each header."""
+"""The overhead that HTTP/2 counts for each header."""
 _MAX_DETAILS_BYTES: Final = 40_000
 """Clients that use libnghttp2 close the whole connection if one header exceeds 64 KiB. Base64 adds a third to the size.
 

@@ -236,7 +236,7 @@ float as ``Decimal("2")``, so this dialect turns it into text first. The dialect
 
 
 def _bound_member(name: object, members: Iterable[str]) -> str:
-    """Return the one member that a name such as `Page[~T]` stands for. Raises PlacedError for any other name."""
+    """Resolve a name such as `Page[~T]` to a member. Raises PlacedError unless exactly one member matches."""
     found = [member for member in members if is_unbound_name(str(name), member)]
     if len(found) != 1:
         raise PlacedError(f"the union has no member {shown(name)}; expected {' or '.join(members)}")

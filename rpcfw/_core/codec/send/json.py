@@ -270,7 +270,7 @@ def _may_be_unknown(node: Node) -> bool:
 
 
 def _is_type_variable(node: Node) -> bool:
-    """Return whether a type stands for the bound of a variable, whose values pydantic writes like those of `Any`."""
+    """Return whether a type is a `TypeVar` or a generic alias. pydantic ignores the bound when it serializes one."""
     if isinstance(node.declared, TypeVar):
         return True
     if getattr(node.declared, "__parameters__", ()) and node.is_alias:
