@@ -98,7 +98,8 @@ def _changes(files: Sequence[GeneratedFile]) -> list[StaleFile]:
         reason: Literal["stale", "missing"] = "stale" if present is not None else "missing"
         found.append(StaleFile(file.path, reason, _diff(file.path, present or "", file.text), file.command))
     for path in _leftovers(files):
-        found.append(StaleFile(path, "left over", _diff(path, _read(path) or "", ""), files[0].command))
+        removal = _diff(path, _read(path) or "", "")
+        found.append(StaleFile(path, "left over", removal, files[0].command))
     return sorted(found, key=lambda change: change.path)
 
 
