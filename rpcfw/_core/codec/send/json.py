@@ -126,7 +126,7 @@ _WITHOUT_MODEL_LISTS[dict] = (VALUES, _WITHOUT_MODEL_LISTS)
 def _encode_envelope(value: Any) -> bytes:
     """Encode a value such as ``{"items": rows}``, with one call of pydantic for each long list of one model."""
     if is_exact(_WITHOUT_MODEL_LISTS, value):
-        return _encode_finite(value)
+        return encode_finite(value)
     if type(value) is dict:
         pieces = [b"{"]
         for key, part in value.copy().items():
@@ -137,7 +137,7 @@ def _encode_envelope(value: Any) -> bytes:
     cls: Any = type(value[0])
     # msgspec writes a pydantic dataclass itself.
     if dataclasses.is_dataclass(cls) or not is_exact({list: (ITEMS, {cls: None})}, value):
-        return _encode_finite(value)
+        return encode_finite(value)
     return _list_writer(cls)(with_loaded_rows(value))
 
 
@@ -164,9 +164,9 @@ def json_writer(node: Node) -> Convert:
     encode_exact: Convert = encode_json
     # The rules check the floats of declared fields, but not those in `Any`.
     if node.holds(Anything, Reach.OUTSIDE_MODELS):
-        encode_exact = if_exact(_WITHOUT_MODEL_LISTS, _encode_finite, _encode_envelope)
-    convert = then(Reducer().checker(node), _WRITER.always(node))
-    return if_exact(expectation(node, _WRITER), encode_exact, then(convert, _encode_finite))
+        encode_exact = if_exact(_WITHOUT_MODEL_LISTS, encode_finite, _encode_envelope)
+    convert = then(Reducer().checker(node), JSON_WRITER.always(node))
+    return if_exact(expectation(node, JSON_WRITER), encode_exact, then(convert, encode_finite))
 
 
 @per_node
@@ -231,6 +231,19 @@ def _pydantic_writer(node: Node) -> Convert:
     return if_exact(
         expectation(node, _ExactClasses(checks_scalars=True, requires_short_lists=True)), write, write_any
     )
+
+
+def with_options(to_json: Callable[..., bytes], **options: bool) -> Convert:
+    """Wrap the `to_json` of a pydantic serializer, to write a result with options such as `exclude_none`."""
+    write = functools.partial(to_json, by_alias=True, fallback=_pydantic_fallback, **options)
+    return then(with_loaded_rows, write)
+
+
+def writer_with_options(node: Node, **options: bool) -> Convert:
+    """Return a function that converts a value to a pydantic class or a list of one, and writes it `with_options`."""
+    expected = expectation(node, _ExactClasses(checks_scalars=True))
+    fix = on_first_use(lambda: writable_maker(node, fixes_scalars=True))
+    return _conforming(node, expected, fix, with_options(adapter_of(node).serializer.to_json, **options))
 
 
 def _conforming(node: Node, expected: Expected, conform: Convert, write: Convert) -> Convert:
@@ -345,7 +358,7 @@ class _ExactClasses(Policy):
         return rules[model.cls]
 
 
-class _Writer(Walker, Policy):
+class JsonWriter(Walker, Policy):
     """Converts the values that msgspec would not write as declared. It is also the `Policy` that finds them."""
 
     rejects_objects = True
@@ -417,7 +430,7 @@ class _Writer(Walker, Policy):
         return record_writer(node, read, {field.name: self.of(field.node) for field in node.fields})
 
 
-_WRITER = _Writer()
+JSON_WRITER = JsonWriter()
 
 
 def _typed_dict_reader(node: Record) -> Convert:
@@ -493,7 +506,7 @@ _find_non_finite = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]").search
 """Searches msgpack for a float whose exponent has all bits set. A match inside another value is a false positive."""
 
 
-def _encode_finite(value: object) -> bytes:
+def encode_finite(value: object) -> bytes:
     """Encode a value, or raise ValueError for NaN and infinity. Models follow their own `ser_json_inf_nan`."""
     data = encode_json(value)
     if data.find(b"null") < 0:  # msgspec writes them as null; `in` is slower

@@ -7,26 +7,20 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import functools
 
 import msgspec
 
-from rpcfw._core.codec.common.core_schemas import adapter_of
 from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
 from rpcfw._core.codec.common.walker import Walker
-from rpcfw._core.codec.send.conform import writable_maker
-from rpcfw._core.codec.send.exact import expectation
 from rpcfw._core.codec.send.json import (
-    _WRITER,
-    _conforming,
-    _encode_finite,
-    _ExactClasses,
-    _pydantic_fallback,
-    _Writer,
+    JSON_WRITER,
+    JsonWriter,
+    encode_finite,
+    with_options,
+    writer_with_options,
 )
 from rpcfw._core.codec.send.msgpack import Reducer
 from rpcfw._core.codec.send.rows import rows_converter
-from rpcfw._core.codec.send.undeclared import with_loaded_rows
 from rpcfw._core.tree import Anything, Items, Node, Record
 from rpcfw._core.tree.built_ins import SCALARS
 from rpcfw._core.tree.traits import is_encoded, is_pydantic_class_or_list, serializers_of
@@ -47,11 +41,11 @@ class Exclusion:
     def encoder(self, node: Node) -> Convert:
         """Return a function that encodes a value as JSON without these fields."""
         writer = _ExcludingWriter(self)
-        return on_first_use(lambda: then(Reducer().checker(node), writer.always(node), _encode_finite))
+        return on_first_use(lambda: then(Reducer().checker(node), writer.always(node), encode_finite))
 
 
 @dataclasses.dataclass(frozen=True)
-class _ExcludingWriter(_Writer):
+class _ExcludingWriter(JsonWriter):
     """Converts every value that may have fields, even if the ordinary writer would pass it to msgspec as it is."""
 
     exclusion: Exclusion
@@ -59,13 +53,13 @@ class _ExcludingWriter(_Writer):
     def of(self, node: Node) -> Convert:
         if node.holds(Record) or node.holds(Anything):
             return on_first_use(lambda: self.always(node))
-        return _WRITER.of(node)
+        return JSON_WRITER.of(node)
 
     def always(self, node: Node) -> Convert:
         if is_encoded(node) or serializers_of(node):
             return super().always(node)
         if is_pydantic_class_or_list(node):
-            return then(self._pydantic_writer(node.bare), msgspec.Raw)
+            return then(writer_with_options(node.bare, **self._options), msgspec.Raw)
         convert = super().always(node)
         return self._untyped if convert is same else convert
 
@@ -79,19 +73,9 @@ class _ExcludingWriter(_Writer):
             return then(convert, _without_none)
         return convert
 
-    def _with_options(self, to_json: Convert) -> Convert:
-        options = {
-            "by_alias": True,
-            "fallback": _pydantic_fallback,
-            "exclude_unset": self.exclusion.unset,
-            "exclude_none": self.exclusion.none,
-        }
-        return then(with_loaded_rows, functools.partial(to_json, **options))
-
-    def _pydantic_writer(self, node: Node) -> Convert:
-        expected = expectation(node, _ExactClasses(checks_scalars=True))
-        fix = on_first_use(lambda: writable_maker(node, fixes_scalars=True))
-        return _conforming(node, expected, fix, self._with_options(adapter_of(node).serializer.to_json))
+    @property
+    def _options(self) -> dict[str, bool]:
+        return {"exclude_unset": self.exclusion.unset, "exclude_none": self.exclusion.none}
 
     def _untyped(self, value: object) -> object:
         """Omit the fields of the models in a value that is declared as `Any`."""
@@ -103,7 +87,7 @@ class _ExcludingWriter(_Writer):
         if isinstance(value, list | tuple | set | frozenset | collections.deque):
             return [*map(self._untyped, value)]
         if serializer := getattr(cls, "__pydantic_serializer__", None):
-            return msgspec.Raw(self._with_options(serializer.to_json)(value))
+            return msgspec.Raw(with_options(serializer.to_json, **self._options)(value))
         if dataclasses.is_dataclass(value):  # as in FastAPI, it keeps its own fields
             names = [each.name for each in dataclasses.fields(value)]
             fields = {name: getattr(value, name, msgspec.UNSET) for name in names}
