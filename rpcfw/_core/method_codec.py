@@ -209,8 +209,8 @@ class ErrorCodec:
 
 
 def _hides_values(node: Node) -> bool:
-    """Return whether a type has a serializer or a secret, whose original value `str(error)` could reveal."""
-    return node.holds(has_serializers) or holds_secrets(node)
+    """Return whether a type has a serializer, a secret or an excluded field, whose value `str(error)` could reveal."""
+    return node.holds(has_serializers) or holds_secrets(node) or node.holds(has_excluded_fields)
 
 
 def _excludes_fields(values: list[object]) -> bool:

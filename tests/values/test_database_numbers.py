@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 from decimal import Decimal
+from typing import NamedTuple, TypedDict
 
 import msgspec
 import numpy as np
@@ -79,7 +80,7 @@ def test_a_number_is_converted_as_a_result_and_in_a_stand_in(send, number, expec
     assert send(report_of(list[cls]), {"value": [number]}).value == [expected]
 
 
-@pytest.mark.parametrize("send", [in_protobuf, in_json])
+@pytest.mark.parametrize("send", [in_protobuf, in_msgpack, in_json])
 @pytest.mark.parametrize(("number", "expected"), CONVERTED)
 def test_a_number_is_converted_in_a_collection_and_in_an_instance(send, number, expected):
     cls = type(expected)
@@ -87,6 +88,21 @@ def test_a_number_is_converted_in_a_collection_and_in_an_instance(send, number, 
     assert send(list[cls], [number]) == [expected]
     assert send(dict[str, cls], {"a": number}) == {"a": expected}
     assert send(report, report(number)) == report(expected)
+    assert send(list[report], [report(expected), report(number)]) == [report(expected)] * 2
+    assert send(tuple[report, cls | None], (report(number), number)) == (report(expected), expected)
+    nested = report_of(dict[str, list[cls]])
+    assert send(nested, nested({"a": [number]})) == nested({"a": [expected]})
+
+
+@pytest.mark.parametrize("send", [in_protobuf, in_msgpack, in_json])
+@pytest.mark.parametrize(
+    "define",
+    [TypedDict, NamedTuple, msgspec.defstruct, functools.partial(dataclasses.make_dataclass, slots=True)],
+)
+def test_a_number_is_converted_in_each_kind_of_class(send, define):
+    fields = {"mean": float, "exists": bool}
+    report = define("Report", fields if define is TypedDict else [*fields.items()])
+    assert repr(send(report, report(mean=Decimal("1.5"), exists=1))) == repr(report(mean=1.5, exists=True))
 
 
 @pytest.mark.parametrize("send", [in_protobuf, in_msgpack, in_json])

@@ -131,7 +131,7 @@ def plan_of_arguments(
         stored: Whether rpcfw stores or copies the arguments for its own use, as in `plan_of`.
         names_members: Whether the members of untagged unions are named, as in `plan_of`.
     """
-    reducer = reducer_for(stored, names_members)
+    reducer = reducer_for(stored, names_members, reveal=reveal)
     defaults = [msgspec.NODEFAULT if default is required else default for _, _, default in fields]
     parameters = tuple(
         _Parameter(field, node_of(declared), default, type(default))

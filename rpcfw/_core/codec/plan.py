@@ -19,7 +19,7 @@ from rpcfw._core.codec.common.arrays import sending_arrays
 from rpcfw._core.codec.common.errors import MessageError
 from rpcfw._core.codec.common.functions import Buffer, Convert, Encoded, on_first_use, same, then
 from rpcfw._core.codec.common.packing import encode_revealing, encode_value
-from rpcfw._core.codec.receive.explanations import explain_decoding
+from rpcfw._core.codec.receive.explanations import explain_decoding, with_exclusion_advice
 from rpcfw._core.codec.receive.json import json_reader
 from rpcfw._core.codec.receive.msgpack import Decoders, decoders_of
 from rpcfw._core.codec.receive.targets import DataDialect, converter_of
@@ -66,6 +66,7 @@ class Plan:
         decode_unlimited: The decoder of `decode_stored`, if it differs from `decode_small`.
         open_stream: Only set for stream items with references. Returns an encoder and a callback for one stream.
             The sender passes the callback the number of items in each sent batch, and None when the stream ends.
+        is_reply: Whether the plan is for results or the items of a server stream, which lack excluded fields.
     """
 
     type: Any
@@ -77,6 +78,7 @@ class Plan:
         default=None, kw_only=True
     )
     decode_unlimited: Convert | None = dataclasses.field(default=None, kw_only=True)
+    is_reply: bool = dataclasses.field(default=False, kw_only=True)
 
     @property
     def node(self) -> Node:
@@ -134,7 +136,8 @@ class Plan:
 
     def decoding_error(self, error: Exception, data: Buffer) -> MessageError:
         """Convert an exception from `decode` to an error that says which field of the message is invalid."""
-        return explain_decoding(error, data, self.decode, node_of(self.read or self.type))
+        problem = explain_decoding(error, data, self.decode, node_of(self.read or self.type))
+        return with_exclusion_advice(problem, self.node) if self.is_reply else problem
 
 
 def built(build: Callable[[], Convert], *nodes: Node) -> Convert:
@@ -203,7 +206,7 @@ def plan_of(
         names_members: Whether the members of untagged unions are named. Release 0.4.0 stored such unions in Raft
             state and in the outbox without names, and must be able to read what later releases store there.
     """
-    return _plan(node_of(declared), reveal, reducer_for(stored, names_members))
+    return _plan(node_of(declared), reveal, reducer_for(stored, names_members, reveal=reveal))
 
 
 @per_node
@@ -217,7 +220,14 @@ def _plan(node: Node, reveal: bool, reducer: Reducer) -> Plan:
 
     decoders = _decoders(node)
     encode = built(build_encoder, node)
-    return Plan(node.declared, encode, decoders.any_size, decoders.small, decode_unlimited=decoders.unlimited)
+    return Plan(
+        node.declared,
+        encode,
+        decoders.any_size,
+        decoders.small,
+        decode_unlimited=decoders.unlimited,
+        is_reply=reducer.purpose is Purpose.SEND and not reveal,
+    )
 
 
 @per_node
@@ -225,9 +235,11 @@ def _decoders(node: Node) -> Decoders:
     return lazy_decoders(lambda: decoders_of(node), node)
 
 
-def reducer_for(stored: bool, names_members: bool) -> Reducer:
+def reducer_for(stored: bool, names_members: bool, *, reveal: bool) -> Reducer:
     """Return the reducer for values that are sent, or for those that are stored."""
-    return Reducer(Purpose.STORE if stored else Purpose.SEND, names_members)
+    if stored:
+        return Reducer(Purpose.STORE, names_members)
+    return Reducer(Purpose.SEND, names_members, converts_numbers=not reveal)  # only requests reveal secrets
 
 
 def _reducing(node: Node, reducer: Reducer, on_exact: Convert, on_reduced: Convert, reveal: bool) -> Convert:
@@ -273,7 +285,13 @@ def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
     if node_of(item).holds(is_array):
         encode = in_one_buffer(encode)
     return Plan(
-        item, encode, batch.decode, batch.decode_small, list[item], decode_unlimited=batch.decode_stored
+        item,
+        encode,
+        batch.decode,
+        batch.decode_small,
+        list[item],
+        decode_unlimited=batch.decode_stored,
+        is_reply=not reveal,
     )
 
 

@@ -211,8 +211,8 @@ def is_iterable(node: Node) -> bool:
 
 
 def has_excluded_fields(node: Node) -> bool:
-    """Return whether a type is a model in which a field has ``exclude=True``."""
-    return isinstance(node, Model) and any(field.is_excluded for field in node.fields)
+    """Return whether a type is a class in which a field has ``exclude=True``."""
+    return isinstance(node, Record) and any(field.is_excluded for field in node.fields)
 
 
 def holds_messages(node: Node) -> bool:

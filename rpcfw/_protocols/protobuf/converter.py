@@ -49,6 +49,7 @@ from rpcfw._protocols.protobuf.records import (
     missing,
     not_none,
     plain_array,
+    requiring_excluded,
 )
 from rpcfw.errors import InterfaceError
 
@@ -155,6 +156,8 @@ class Converter:
             return fields_writer(fields, checked), lambda message: tuple(read(message))
         if form.shape.layout == "array":
             return plain_array(form, fields_writer(fields, checked), read)
+        if not self._direction.is_request:
+            read = requiring_excluded(form, fields, read)
         pair = data_writer(form, fields, checked, reveal=self._direction.is_request), data_reader(form, read)
         if form.shape.class_kind != "model":
             return pair

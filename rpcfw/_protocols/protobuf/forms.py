@@ -145,6 +145,7 @@ class RecordField:
         is_nullable: Whether None is sent by omitting the field. `form` then does not include None.
         needs_presence: Whether an absent field differs from a field with protobuf's zero value.
         has_loose_default: Whether the default has another type than the field, so that it cannot be written.
+        is_excluded: Whether replies omit the field.
     """
 
     name: str
@@ -153,6 +154,7 @@ class RecordField:
     is_nullable: bool = False
     needs_presence: bool = False
     has_loose_default: bool = False
+    is_excluded: bool = False
 
     @property
     def is_required(self) -> bool:
@@ -361,8 +363,10 @@ class Forms:
             member = self._member(field, context.in_field(record, field), factory)
             if field.name in fields_with_loose_defaults(record):
                 member = dataclasses.replace(member, needs_presence=True, has_loose_default=True)
+            if field.is_excluded:
+                member = dataclasses.replace(member, is_excluded=True)
             form.members.append(member)
-            form.needs_validation |= field.may_be_absent
+            form.needs_validation |= field.may_be_absent or field.is_excluded
         return form
 
     def _anonymous(self, fields: Iterable[TypedField]) -> Form:

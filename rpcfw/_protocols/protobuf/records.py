@@ -16,6 +16,7 @@ from typing import Any, Final
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
+from rpcfw._core.codec.common.errors import exclusion_advice
 from rpcfw._core.codec.common.packing import data_converter
 from rpcfw._core.custom_types.messages import FieldError, check_oneofs, oneofs_of
 from rpcfw._core.hints.shape import UNKNOWN
@@ -224,6 +225,8 @@ def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, re
     is_dataclass = form.shape.class_kind == "dataclass"
     steps = []
     for member, field, write in zip(form.members, fields, writers, strict=True):
+        if member.is_excluded and not reveal:
+            continue
         is_scalar = member.form.kind in ("bool", "int", "float", "str", "text")
         unconverted_class = _UNCONVERTED.get(field.type) if is_scalar else None
         # msgspec omits a default that a dataclass stores in its class, but other programs do not know it.
@@ -274,6 +277,27 @@ def data_reader(form: Form, read: Convert) -> Convert:
         return data
 
     return read_data
+
+
+def requiring_excluded(form: Form, fields: Sequence[Any], read: Convert) -> Convert:
+    """Wrap the reader of a reply to reject an absent, excluded field without a default, instead of reading zero."""
+    required = {
+        field: member.name
+        for member, field in zip(form.members, fields, strict=True)
+        if member.is_excluded and member.default is None
+    }
+    if not required or form.is_table:  # any column may be absent
+        return read
+    list_fields = GetMessageClass(fields[0].containing_type).ListFields
+
+    def read_if_complete(message: Any) -> Any:
+        present = dict(list_fields(message))
+        for field, name in required.items():
+            if field not in present:
+                raise FieldError(field.name, ValueError(f"{MISSING}; {exclusion_advice(form.name, name)}"))
+        return read(message)
+
+    return read_if_complete
 
 
 def plain_array(form: Form, write: Convert, read: Convert) -> tuple[Convert, Convert]:

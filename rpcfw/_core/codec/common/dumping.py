@@ -13,7 +13,7 @@ import collections
 import dataclasses
 import functools
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 from rpcfw._core.codec.common.marks import with_marks
 from rpcfw._core.hints.shape import class_kind_of
@@ -49,6 +49,8 @@ def restore(original: Any, dumped: object, marks: bool = True) -> object:
         return original
     if getattr(cls, "__pydantic_root_model__", False):
         return restore(original.root, dumped)
+    if hasattr(dumped, "__next__"):  # pydantic serializes the items of an `Iterable` on demand
+        dumped = list(cast("Iterator[object]", dumped))
     # `class_kind_of` excludes named tuples.
     if isinstance(dumped, list | tuple) and not class_kind_of(type(dumped)):
         return _restore_items([*original] if isinstance(original, Collection) else [], dumped)

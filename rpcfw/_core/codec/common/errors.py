@@ -65,6 +65,14 @@ def mismatch(expected: str, value: object) -> PlacedError:
     return PlacedError(f"expected {expected}, got {type(value).__name__}")
 
 
+def exclusion_advice(owner: str, field: str) -> str:
+    """Return the explanation for a reply that lacks an excluded field without a default."""
+    return (
+        f"results omit {owner}.{field} because it has exclude=True, so give it a default "
+        "(NotRequired in a TypedDict), or return a class without the field"
+    )
+
+
 def shown(value: object) -> str:
     """Return the `repr` of a value, shortened for an error message."""
     text = repr(value)

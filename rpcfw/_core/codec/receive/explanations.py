@@ -13,17 +13,24 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.codec.common.errors import MessageError, MessageTooLarge, PlacedError, shown
+from rpcfw._core.codec.common.errors import (
+    MessageError,
+    MessageTooLarge,
+    PlacedError,
+    exclusion_advice,
+    shown,
+)
 from rpcfw._core.codec.common.functions import Buffer, Convert
 from rpcfw._core.codec.limits.bounds import LIMITS, LimitError
 from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.codec.limits.msgpack import decode_untyped
 from rpcfw._core.codec.limits.prices import prices_of
+from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.tree import Choice, Node, Record
 from rpcfw._core.tree.built_ins import built_in_converter
 from rpcfw._core.tree.classes import is_secret_class, is_sent_as_text
 from rpcfw._core.tree.paths import nodes_at
-from rpcfw._core.tree.traits import holds_secrets
+from rpcfw._core.tree.traits import has_excluded_fields, holds_secrets
 
 _STEP = re.compile(r"\.([^.\[\]]+)|\[([^\]]*)\]")
 """Matches one step of a path: ``.name`` or ``[index]``."""
@@ -31,6 +38,8 @@ _PROBLEM_AND_PATHS = re.compile(
     r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]*`))*)$", re.DOTALL
 )
 """Splits a msgspec error message into the problem and its suffixes, such as " - at `$.items[3]`"."""
+_MISSING_FIELD = re.compile(r"missing required field `([^`]+)`|\b(\w+): Field required")
+"""Matches the name of a missing field, in the words of msgspec or pydantic."""
 _MAX_PATH_LENGTH = 1 << 16
 _MAX_SEARCHED_BYTES = 1 << 20
 _MAX_SHOWN_CHOICES = 12
@@ -97,6 +106,21 @@ def explain_decoding(error: Exception, data: Buffer, decode: Convert, node: Node
     if not isinstance(error, ValueError | ArithmeticError | msgspec.MsgspecError):
         unexplained.failure = error  # a validator has crashed instead of rejecting its input
     return unexplained
+
+
+def with_exclusion_advice(error: MessageError, node: Node) -> MessageError:
+    """Add the fix to the error for a reply, if it reports that an excluded field is missing."""
+    if not node.holds(has_excluded_fields):
+        return error
+    missing = {match[1] or match[2] for match in _MISSING_FIELD.finditer(error.summary)}
+    records = [part for part in node.walk() if isinstance(part, Record)]
+    for record in records:
+        for field in record.fields:
+            is_missing = not missing.isdisjoint((field.name, *field.aliases))
+            if is_missing and field.is_excluded and field.default is REQUIRED:
+                advice = exclusion_advice(record.cls.__name__, field.name)
+                return MessageError(f"{error}; {advice}", f"{error.summary}; {advice}")
+    return error
 
 
 def _explain_msgspec(error: Exception, data: Buffer, decode: Convert, node: Node) -> MessageError:

@@ -54,7 +54,7 @@ from rpcfw._core.codec.send.exact import (
     never,
 )
 from rpcfw._core.codec.send.msgpack import Reducer
-from rpcfw._core.codec.send.records import fields_reader, record_writer
+from rpcfw._core.codec.send.records import fields_reader, record_writer, without_excluded
 from rpcfw._core.codec.send.rows import page_converter, rows_converter
 from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import given_fields
@@ -89,6 +89,7 @@ from rpcfw._core.tree.built_ins import SCALARS
 from rpcfw._core.tree.classes import is_sent_as_text, per_class
 from rpcfw._core.tree.model_fields import writes_own_classes
 from rpcfw._core.tree.traits import (
+    has_excluded_fields,
     holds_messages,
     is_encoded,
     is_pydantic_class_or_list,
@@ -378,6 +379,8 @@ class JsonWriter(Walker, Policy):
         # Without rules, no value passes the test, so the values of these types are always converted.
         if is_encoded(node) or serializers_of(node) or isinstance(node, PydanticClass | Custom):
             return
+        if has_excluded_fields(node):
+            return
         if isinstance(node, Entries) and self.key(node.key) is not same:
             return
         super().fill(rules, node, builder)
@@ -427,6 +430,7 @@ class JsonWriter(Walker, Policy):
     def record(self, node: Record) -> Convert:
         is_dict = node.class_kind == "typed dict"
         read = _typed_dict_reader(node) if is_dict else fields_reader(node, omits_defaults=True)
+        read = without_excluded(node, read)
         return record_writer(node, read, {field.name: self.of(field.node) for field in node.fields})
 
 

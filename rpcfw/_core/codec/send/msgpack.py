@@ -41,11 +41,13 @@ from rpcfw._core.codec.send.exact import (
     is_exact,
     never,
 )
+from rpcfw._core.codec.send.numbers import expected_numbers, numbers_fixer
 from rpcfw._core.codec.send.records import (
     fields_reader,
     has_serializer_methods,
     record_writer,
     with_serializer_methods,
+    without_excluded,
 )
 from rpcfw._core.codec.send.rows import rows_converter
 from rpcfw._core.codec.send.serializers import serializer_of
@@ -120,10 +122,12 @@ class Reducer(Walker, Policy):
 
     Attributes:
         names_members: Whether the members of untagged unions are named. Otherwise, pydantic selects them on arrival.
+        converts_numbers: Whether numbers outside of models are converted to their declared classes; see `numbers`.
     """
 
     purpose: Purpose = Purpose.SEND
     names_members: bool = True
+    converts_numbers: bool = False
 
     def may_change(self, node: Node, *, in_model: bool = False) -> bool:
         """Return whether the values of a type must be checked before they are encoded."""
@@ -142,6 +146,8 @@ class Reducer(Walker, Policy):
         """Return the function that reduces a value if necessary. Scalars are left for the receiver to validate."""
         if self.is_open(node):
             return same
+        if self.converts_numbers and not self.may_change(node):
+            return then(self._keeping_numbers().of(node), numbers_fixer(node))
 
         def build() -> Convert:
             reduce = self.always(node)
@@ -188,6 +194,15 @@ class Reducer(Walker, Policy):
         return isinstance(node, Union) and any(
             reducer.converts_scalars(each) for each, reducer in self._members(node)
         )
+
+    def _keeping_numbers(self) -> Reducer:
+        return dataclasses.replace(self, converts_numbers=False)
+
+    def _expected_part(self, node: Node, builder: Builder) -> Expected:
+        """Return what is expected of an item, or of a field outside of a model."""
+        if self.may_change(node):
+            return builder.of(node, self)
+        return expected_numbers(node) if self.converts_numbers else None
 
     def _as_input(self) -> Reducer:
         """Return the reducer for data that is inspected before it is converted."""
@@ -261,9 +276,7 @@ class Reducer(Walker, Policy):
             case Entries() if reducer.key(node.key) is not same:
                 rules[dict] = never
             case Items() | Positions() | Entries():
-                fill_collection(
-                    rules, node, lambda part: builder.of(part, reducer) if reducer.may_change(part) else None
-                )
+                fill_collection(rules, node, lambda part: reducer._expected_part(part, builder))
             case Record():
                 reducer._fill_record(rules, node, builder)
             case Choice(is_literal=False):  # any other value is validated first
@@ -303,11 +316,13 @@ class Reducer(Walker, Policy):
             or self._stores_serialized_model(node)
             or self._reduces_extra(node)
         ):
-            rules[node.cls] = never
+            rules[dict if node.class_kind == "typed dict" else node.cls] = never
             return
         checked = self._checked_fields(node)
 
         def of(field: TypedField) -> Expected:
+            if not isinstance(node, Model):
+                return self._expected_part(field.node, builder)
             return builder.of(field.node, checked[field.name]) if field.name in checked else None
 
         fill_record(rules, node, of, is_stored=all_in_dict)
@@ -357,7 +372,7 @@ class Reducer(Walker, Policy):
                 else self
             )
             if reducer.may_change(field.node, in_model=True):
-                checked[field.name] = reducer
+                checked[field.name] = reducer._keeping_numbers()  # pydantic converts them on arrival
         return checked
 
     # How the other values are reduced
@@ -446,23 +461,27 @@ class Reducer(Walker, Policy):
     def record(self, node: Record) -> Convert:
         """Return the function that returns the declared fields of an object as a dict or a list."""
         if not isinstance(node, Model):
-            read = (
-                functools.partial(given_fields, node)
-                if node.class_kind == "typed dict"
-                else fields_reader(node)
-            )
-            checked = [field for field in node.fields if self.may_change(field.node)]
-            if self._runs_serializer_methods(node):
-                others = {
-                    each.name: self.of(each.node)
-                    for each in checked
-                    if each.name not in serializer_methods(node)
-                }
-                return with_serializer_methods(node, record_writer(node, read, others))
-            return record_writer(node, read, {field.name: self.of(field.node) for field in checked})
+            return self._plain_record(node)
         if self._stores_serialized_model(node):
             return stored.RestorableModel(node, functools.partial(self._model, node)).reduce
         return self._model(node, frozenset())
+
+    def _plain_record(self, node: Record) -> Convert:
+        """Return the function for a class that is not a model."""
+        is_dict = node.class_kind == "typed dict"
+        read = functools.partial(given_fields, node) if is_dict else fields_reader(node)
+        if self.purpose is Purpose.SEND and has_excluded_fields(node):
+            read = _excluding_from_replies(node, read)
+        converters = {}
+        for field in node.fields:
+            if self.may_change(field.node):
+                converters[field.name] = self.of(field.node)
+            elif self.converts_numbers and (expected := expected_numbers(field.node)):
+                converters[field.name] = if_exact(expected, same, numbers_fixer(field.node))
+        if self._runs_serializer_methods(node):
+            others = {name: each for name, each in converters.items() if name not in serializer_methods(node)}
+            return with_serializer_methods(node, record_writer(node, read, others))
+        return record_writer(node, read, converters)
 
     def _model(self, node: Model, bypassed: frozenset[str]) -> Convert:
         """Return the function for a model. The fields in `bypassed` bypass their serializers."""
@@ -544,6 +563,12 @@ class Reducer(Walker, Policy):
             return packed | kept
 
         return pack_all
+
+
+def _excluding_from_replies(node: Record, read: Convert) -> Convert:
+    """Wrap a function that returns the fields of a value, so that only requests have the excluded ones."""
+    read_visible = without_excluded(node, read)
+    return lambda value: read(value) if is_revealing() else read_visible(value)
 
 
 def _has_own_value(model: Model, field: TypedField, value: Any) -> bool:

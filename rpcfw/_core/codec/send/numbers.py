@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from rpcfw._core.codec.common.functions import Convert, same
 from rpcfw._core.codec.common.walker import Walker
-from rpcfw._core.codec.send.exact import Policy, expectation, if_exact
+from rpcfw._core.codec.send.exact import Expected, Policy, expectation, if_exact
 from rpcfw._core.tree import Entries, Items, Node, Positions, Scalar, Union
 from rpcfw._core.tree.built_ins import items_of
 from rpcfw._core.tree.traits import has_input_validator_note
@@ -53,6 +53,11 @@ def numbers_fixer(node: Node) -> Convert:
     return _Numbers().of(node)
 
 
+def expected_numbers(node: Node) -> Expected:
+    """Return what a value without classes must be like for `numbers_fixer` to be unnecessary."""
+    return expectation(node, _Numbers())
+
+
 def _is_number(node: Node) -> bool:
     return isinstance(node, Scalar) and node.cls in NUMBER_CLASSES
 
@@ -62,6 +67,8 @@ class _Numbers(Walker, Policy):
     """Converts the numbers in collections. It is also the `Policy` that finds the collections that need no change."""
 
     def is_open(self, node: Node) -> bool:
+        if len(node.members) > 1:  # the class of a value selects the member
+            return True
         return has_input_validator_note(node) or not node.holds(_is_number)  # a validator needs the original
 
     def items(self, node: Items) -> Convert:
@@ -77,7 +84,6 @@ class _Numbers(Walker, Policy):
             return same
         if _is_number(node):
             return functools.partial(as_number, node.cls)
-        # In a union with several members, the class of a value selects the member.
-        if isinstance(node, Union) and len(node.members) == 1:
+        if isinstance(node, Union):
             return self.of(node.members[0])
         return self.inside(node) if isinstance(node, Items | Positions | Entries) else same

@@ -47,6 +47,14 @@ def _is_default(value: object, default: object) -> bool:
     return value is default or (is_empty and type(value) is type(default))
 
 
+def without_excluded(node: Record, read: Convert) -> Convert:
+    """Wrap a function that returns the fields of a value, so that it omits those with ``exclude=True``."""
+    excluded = {field.name for field in node.fields if field.is_excluded}
+    if not excluded:
+        return read
+    return lambda value: {name: part for name, part in read(value).items() if name not in excluded}
+
+
 def record_writer(node: Record, read: Convert, converters: Mapping[str, Convert]) -> Convert:
     """Return a function that reads the fields of a value, converts some of them, and returns a dict or a list."""
     shape = node.shape

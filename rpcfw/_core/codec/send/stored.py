@@ -109,13 +109,13 @@ def _skippable_fields(model: Model) -> frozenset[str]:
 
 
 def reject_excluded(value: Any) -> None:
-    """Raise PlacedError if a value has an excluded field that is set. Call this before pydantic serializes it."""
+    """Raise PlacedError if a model in a value has a set, excluded field. Call this before pydantic serializes it."""
     node = node_of(type(value))
     if isinstance(node, Record):
         for field in node.fields:
             if not field.is_excluded:
                 reject_excluded(getattr(value, field.attribute, None))
-            elif field.name in value.model_fields_set:
+            elif isinstance(node, Model) and field.name in value.model_fields_set:
                 raise PlacedError(
                     f"the excluded field {node.cls.__name__}.{field.name} would be lost, because a serializer writes "
                     "its model; remove the serializer, or declare a model without the field"

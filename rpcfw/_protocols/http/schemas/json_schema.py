@@ -316,6 +316,8 @@ class Schemas:
         properties: Json = {shape.tag[0]: _choice([shape.tag[1]])} if shape.tag else {}
         required = list(properties)
         for field in shape.fields:
+            if field.is_excluded and mode == "serialization":
+                continue
             # Passing `REQUIRED` only omits a factory's default from the schema. The field stays optional.
             properties[field.name] = self.field(
                 field.type, REQUIRED if field.factory else field.default, mode
