@@ -78,6 +78,7 @@ KINDS = {
     "excluded base64": Kind(Base64Bytes, Field(b"", exclude=True), ["aGlkZGVu"]),
     "excluded URL": Kind(HttpUrl | None, Field(None, exclude=True), ["https://example.com/"]),
     "excluded function": Kind(Callable[[], int], Field(int, exclude=True), []),
+    "excluded iterable": Kind(Iterable[Part], Field([], exclude=True), [[{"size": 1}]]),
     "None for an int": Kind(int, None, [0, 4]),
     "None for a list": Kind(list[str], None, [[], ["a"]]),
     "None for a model": Kind(Part, None, [{"size": 1}]),
@@ -263,6 +264,16 @@ def test_excluded_field_is_stored_but_not_returned(value):
     assert plan.decode_stored(plan.encode(value)) == value
     assert b"hidden" not in plan_of(type(value)).encode(value)
     assert b"hidden" not in plan_of(dict[str, Any]).encode({"value": value})
+
+
+@pytest.mark.parametrize("stored", [False, True])
+def test_iterable_passes_through_a_wrap_serializer(stored):
+    model = create_model("Kit", __base__=Wrapped, parts=Iterable[Part])
+    data = {"name": "a", "parts": [{"size": 1}]}
+    plan = plan_of(model, stored=stored)
+    value = model(**data)
+    for _ in range(2):
+        assert contents(plan.decode(plan.encode(value))) == contents(model(**data))
 
 
 def test_storing_fails_if_a_needed_serializer_drops_an_excluded_field():

@@ -33,6 +33,13 @@ def keep_items(value: object) -> object:
     return _kept(value) if class_kind_of(type(value)) else value
 
 
+def keep_field_items(model: object, name: str) -> None:
+    """Replace the iterators in one field of a model. Use it for an excluded field, which `keep_items` skips."""
+    state = vars(model)
+    if name in state:
+        state[name] = _kept(state[name])
+
+
 def _kept(value: Any) -> Any:
     if isinstance(value, Iterator) and not isinstance(value, Reiterable):
         return Reiterable(map(_kept, value))

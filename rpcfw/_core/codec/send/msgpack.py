@@ -22,6 +22,7 @@ from rpcfw._core.codec.common.core_schemas import adapter_of
 from rpcfw._core.codec.common.dumping import dump
 from rpcfw._core.codec.common.errors import PlacedError, mismatch
 from rpcfw._core.codec.common.functions import Convert, at, on_first_use, same, then
+from rpcfw._core.codec.common.iterables import keep_field_items
 from rpcfw._core.codec.common.json_text import UnsetRemover, holds_json_models
 from rpcfw._core.codec.common.marks import with_marks
 from rpcfw._core.codec.common.packing import encode_revealing, packer_of
@@ -91,6 +92,7 @@ from rpcfw._core.tree.traits import (
     holds_secrets,
     is_datetime,
     is_encoded,
+    is_iterable,
     is_secret,
     serializers_of,
 )
@@ -538,6 +540,7 @@ class Reducer(Walker, Policy):
         """
         is_storing = self.purpose is not Purpose.SEND
         excluded = [(field, self.of(field.node)) for field in node.fields if field.is_excluded]
+        with_iterables = [field.name for field, _ in excluded if field.node.holds(is_iterable)]
         at_risk = [
             field.name
             for field in node.fields
@@ -555,6 +558,8 @@ class Reducer(Walker, Policy):
                     stored.reject_excluded(value)
             if not isinstance(packed, dict):
                 return packed
+            for name in with_iterables:
+                keep_field_items(value, name)
             kept = {
                 field.name: at(f".{field.name}", convert, getattr(value, field.name))
                 for field, convert in excluded
