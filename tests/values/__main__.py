@@ -1,7 +1,8 @@
 """Sends generated values of generated types over every protocol, and reports each kind of failure.
 
-An example is one value in one sender form. It makes 19 calls: five positions over three protocols, and four over MCP.
-Four consecutive examples share their types. Set RPCFW_CORE=plain to test the pure-Python core.
+An example is one value in one sender form. It makes 23 calls: six positions over three protocols, and five over MCP.
+It is also stored in two ways. Four consecutive examples share their types.
+Set RPCFW_CORE=plain to test the pure-Python core.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ import time
 import warnings
 
 from tests.seed import SEED
-from tests.values.calls import ServerLog, run_batch
+from tests.values.calls import RESPONSES, ServerLog, run_batch
+from tests.values.field_kinds import FIELD_KINDS
 from tests.values.programs import EXAMPLES_PER_PROGRAM, Program
 
 EXAMPLES_PER_SERVER = 100
@@ -39,10 +41,15 @@ class Report:
     def __init__(self):
         self.outcomes, self.differences = collections.Counter(), collections.Counter()
         self.failures = collections.defaultdict(Failure)
+        self.arrived_kinds = collections.defaultdict(set)  # by protocol and position
 
     def add(self, trip):
         self.outcomes[trip.outcome] += 1
         self.differences.update(trip.differences)
+        if trip.position != "declaration":
+            arrived = self.arrived_kinds[trip.via or trip.protocol, trip.position]
+            if trip.outcome == "arrived":
+                arrived |= trip.field_kinds
         for kind, detail in trip.faults:
             failure, example = self.failures[f"{trip.via or trip.protocol}: {kind}"], trip.example
             failure.numbers.add(example.number)
@@ -51,6 +58,15 @@ class Report:
                 request = f"# request: {trip.request}\n" if trip.request else ""
                 heading = f"# example {example.number}, {trip.position}, {example.form}: {detail:.500}"
                 failure.smallest = len(source), f"{heading}\n{request}{source}"
+
+    def missing_kinds(self):
+        """Yield a line for each protocol and position in which some kind of field has never arrived."""
+        for (protocol, position), arrived in self.arrived_kinds.items():
+            missing = FIELD_KINDS.keys() - arrived
+            if protocol in ("JSON", "MCP") and position in RESPONSES:
+                missing.discard("unset sentinel")  # it has no JSON
+            if missing:
+                yield f"Never arrived ({protocol}, {position}): {', '.join(sorted(missing))}"
 
     def show(self, examples):
         """Print the report, and return whether the run passed."""
@@ -76,14 +92,18 @@ def main():
     )
     parser.add_argument("--first", type=int, default=0, help="the number of the first example")
     parser.add_argument("--seed", type=int, default=SEED)
+    parser.add_argument(
+        "--all-kinds", action="store_true", help="fail unless each kind of field arrives everywhere"
+    )
     options = parser.parse_args()
-    warnings.filterwarnings("ignore", "Pydantic serializer warnings")  # about the int 0 for a Decimal
+    warnings.filterwarnings("ignore", "Pydantic serializer warnings")  # about defaults of another type
     log, report, started = ServerLog(), Report(), time.monotonic()
     log.setLevel(logging.WARNING)
     logging.getLogger().addHandler(log)
     # Otherwise, rpcfw would only count a method's repeated errors, and the log would not name their fields.
     logging.getLogger("rpcfw").setLevel(logging.DEBUG)
     numbers = range(options.first, options.first + options.examples)
+    gc.disable()  # one collection after each batch is faster
     for start in range(0, len(numbers), EXAMPLES_PER_SERVER):
         batch = numbers[start : start + EXAMPLES_PER_SERVER]
         programs = {
@@ -100,6 +120,9 @@ def main():
         failed = {number for failure in report.failures.values() for number in failure.numbers} & {*batch}
         print(f"{progress}, {time.monotonic() - started:.0f} s", *sorted(failed), file=sys.stderr)
     passed = report.show(len(numbers))
+    if options.all_kinds and (missing := [*report.missing_kinds()]):
+        print(*missing, sep="\n")
+        passed = False
     print(f"Replay with: python -m tests.values --seed {options.seed} --examples 1 --first NUMBER")
     return 0 if passed else 1
 

@@ -12,18 +12,24 @@ import sys
 import aiohttp
 import fastapi
 import jsonschema
+import msgspec
 
 import rpcfw
+from rpcfw._core.codec import MessageError, plan_of
+from rpcfw._core.result_copy import decode_copy, encode_copy
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from tests.protocols.mcp import raw as mcp
 from tests.values.differences import permitted_rejections
+from tests.values.field_kinds import kinds_in
 from tests.values.json_values import NotJsonError, write_request
 from tests.values.oracle import Trip, check_hooks, comparable, compare, compare_json, with_decimal_text
 from tests.values.prelude import FIRST_SERIAL, Unrelated, mailbox, side
 from tests.values.shapes import PYDANTIC, SETS, Place
 
-POSITIONS = ("argument", "upload", "result", "download", "error")
+RESPONSES = ("result", "commit", "download", "error")  # `commit` is sync, and has a `yield` dependency
+POSITIONS = ("argument", "upload", *RESPONSES)
+STORED = ("copy", "record")  # as `IdempotencyCache` stores a result, and as a transaction does
 TIMEOUT_S = 60
 NDJSON = "application/x-ndjson"
 
@@ -115,18 +121,18 @@ class Peers:
             f"{example.definitions}expected = lambda: {example.expected}\nsent = lambda: {example.sent}"
         )
         root, trips = Place(program.shape, _evaluate(program.module.expected)), []
-        for position in POSITIONS:
-            native = Trip(example, "native", position)
-            calls = [(native, self._call), (Trip(example, "gRPC", position), self._call)]
-            calls.append((Trip(example, "JSON", position), self._call_json))
-            if (
-                position != "upload"
-            ):  # a tool has the same JSON and the same differences, but cannot take a stream
-                calls.append((Trip(example, "JSON", position, via="MCP"), self._call_tool))
+        for position in (*POSITIONS, *STORED):
+            root = root._replace(is_response=position in RESPONSES)
+            calls = self._calls(example, position)
+            native, _ = calls[0]
+            field_kinds = kinds_in(root)
             for trip, call in calls:
+                trip.field_kinds = field_kinds
                 mailbox.outgoing = _evaluate(program.module.sent)
                 mailbox.received, mailbox.hook_calls, self.log.lines = [], [], []
                 try:
+                    if trip.protocol == "JSON" and root.is_response and "unset sentinel" in field_kinds:
+                        raise NotJsonError
                     await call(trip, root)
                 except NotJsonError:
                     trip.outcome = "skipped"
@@ -136,6 +142,33 @@ class Peers:
                     trip.fail(f"raises {type(error).__name__}: {_summary(error)}", repr(error))
                 trips.append(trip)
         return trips
+
+    def _calls(self, example, position):
+        """Return the trips for a position, each with the method that makes it. The native trip comes first."""
+        if position in STORED:
+            return [(Trip(example, "native", position, via="storage"), self._store)]
+        calls = [
+            (Trip(example, "native", position), self._call),
+            (Trip(example, "gRPC", position), self._call),
+            (Trip(example, "JSON", position), self._call_json),
+        ]
+        if (
+            position != "upload"
+        ):  # a tool has the same JSON and the same differences, but cannot take a stream
+            calls.append((Trip(example, "JSON", position, via="MCP"), self._call_tool))
+        return calls
+
+    async def _store(self, trip, root):
+        declared = trip.example.program.module.Payload
+        try:
+            if trip.position == "copy":
+                copy = decode_copy(declared, encode_copy(declared, mailbox.outgoing))
+            else:
+                plan = plan_of(declared, reveal=True, stored=True)
+                copy = plan.decode_stored(plan.encode(mailbox.outgoing))
+        except (MessageError, OverflowError, msgspec.ValidationError) as error:
+            raise RejectedError(str(error)) from error
+        _judge_arrival(trip, root, [copy], compare)
 
     async def _call(self, trip, root):
         program = trip.example.program
@@ -270,6 +303,8 @@ class Peers:
             trip.fail(f"a valid value is rejected: {reason}", text)
             return
         trip.differences.update(name for name, _ in rows[:1] if name)
+        if trip.position in STORED:  # the codec is called directly, without the code that explains its errors
+            return
         if native.reason == reason:  # a value may have several parts that cannot be sent
             rows = [*rows, *permitted_rejections(native, root)]
         names = [re.findall(r"\.(f\d+|extra1)", path) for _, path in rows]  # empty outside a class
@@ -292,6 +327,8 @@ def _judge_arrival(trip, root, received, compare_values):
         trip.fail("the number of items changes", f"received {received}")
     else:
         compare_values(trip, root, received[0])
+        if trip.position in ("commit", *STORED):  # checking or copying a value may run its hooks again
+            return
         if not trip.faults:  # the counts of a changed value would only repeat that fault
             check_hooks(trip, root, calls)
 

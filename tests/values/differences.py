@@ -144,7 +144,7 @@ def _rows(trip, place):
     for name, row in DIFFERENCES.items():
         if (
             trip.protocol in row.protocols
-            and not (row.only_responses and trip.is_request)
+            and not (row.only_responses and trip.reveals_secrets)
             and row.applies(place)
         ):
             yield name, row

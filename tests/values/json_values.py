@@ -36,10 +36,8 @@ def layout(place, *, is_request):
     """Return the JSON array or object for a record or collection, with a `Place` for each part."""
     shape, children = place.shape, [*place.children().values()]
     if shape.kind == "dict":
-        keys = [write_leaf(place._replace(shape=shape.items[0], value=key)) for key in place.value]
-        return dict(
-            zip([key if type(key) is str else json.dumps(key) for key in keys], children, strict=True)
-        )
+        keys = [_write_key(place._replace(shape=shape.items[0], value=key)) for key in place.value]
+        return dict(zip(keys, children, strict=True))
     if shape.kind in ("optional", "hooked", "root model", *UNIONS):
         return children[0] if children else None
     tag = {"type": shape.name} if "tag=True" in shape.options else {}
@@ -54,6 +52,15 @@ def layout(place, *, is_request):
         elif shape.kind not in MODELS or child.field.name in place.value.model_fields_set:
             members[child.field.read_as] = child
     return members
+
+
+def _write_key(place):
+    if place.value is None:
+        return "None"  # as pydantic writes it
+    if place.shape.kind == "key union":
+        place = place._replace(shape=place.shape.member_for(place.value))
+    key = write_leaf(place)
+    return key if type(key) is str else json.dumps(key)
 
 
 def write_request(place, rng=None):

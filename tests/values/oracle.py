@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import json
+import re
 from datetime import datetime, time
 from decimal import Decimal
 
@@ -26,6 +27,7 @@ class Trip:
     position: str
     faults: list[tuple[str, str]] = dataclasses.field(default_factory=list)  # kind and detail
     differences: set[str] = dataclasses.field(default_factory=set)
+    field_kinds: set[str] = dataclasses.field(default_factory=set)
     outcome: str = "arrived"
     reason: str = ""  # of a rejection
     request: str = ""  # the JSON body
@@ -34,6 +36,10 @@ class Trip:
     @property
     def is_request(self):
         return self.position in ("argument", "upload")
+
+    @property
+    def reveals_secrets(self):
+        return self.is_request or self.position == "record"
 
     @property
     def is_json_request(self):
@@ -58,8 +64,12 @@ def compare(trip, place, got):
         return compare(trip, place.children()[""], got)
     if shape.kind == "untagged":
         return _compare_member(trip, place, got)
-    if type(got) is not type(value):
+    if not _has_same_type(place, got):
         return trip.changed(f"{shape.kind} arrives as another type", place, got)
+    if shape.has_key_union and trip.is_json_request:
+        is_omitted_default = place.is_optional and value.keys() == got.keys()
+        if not is_omitted_default:
+            place = _with_parsed_keys(trip, place)
     expected, received = place.children(), place._replace(value=got).children()
     if expected.keys() != received.keys():
         return trip.changed(
@@ -67,15 +77,58 @@ def compare(trip, place, got):
         )
     if shape.kind == "dict" and [*expected] != [*received]:
         trip.changed("dict has another order", place._replace(value=dict.fromkeys(value)), dict.fromkeys(got))
-    if shape.kind in MODELS and value.model_fields_set != got.model_fields_set:
-        sent, arrived = value.model_fields_set, got.model_fields_set
-        kind = "an unset field arrives as set" if arrived - sent else "a set field arrives as unset"
-        trip.fail(kind, f"payload{place.path}: sent {sorted(sent)}, received {sorted(arrived)}")
+    if shape.kind in MODELS:
+        _compare_set_fields(trip, place, got)
     if "password" in getattr(got, "__dict__", ()):
         trip.fail("an undeclared field arrives", f"payload{place.path}.password")
     for step, child in expected.items():
         compare(trip, child, received[step].value)
     return None
+
+
+def _has_same_type(place, got):
+    shape = place.shape
+    if shape.kind == "union":
+        shape = shape.member_for(place.value) or shape
+    if shape.kind == "iterable":
+        return shape.describes(got)
+    return type(got) is type(place.value)
+
+
+def _with_parsed_keys(trip, place):
+    """Return a dict with the keys that pydantic reads from its JSON, in which every key is a string."""
+    declared = eval(f"dict[{place.shape.items[0].text}, None]", vars(trip.example.program.module))
+    text = json.dumps(dict.fromkeys(layout(place, is_request=True)))
+    keys = TypeAdapter(declared).validate_json(text)
+    return place._replace(value=dict(zip(keys, place.value.values(), strict=True)))
+
+
+def _compare_set_fields(trip, place, got):
+    """Check which fields of a model are set. In a response, an excluded field must have its default."""
+    omitted = [field for field in place.shape.fields if field.is_excluded and place.is_response]
+    sent = set(place.value.model_fields_set)
+    arrived = set(got.model_fields_set)
+    for field in omitted:
+        if place.is_optional and field.name in sent & arrived:
+            continue  # the whole model is the receiver's own default
+        sent.discard(field.name)
+        text = repr(getattr(got, field.name))
+        if _without_serials(text) != _without_serials(field.default_repr):
+            trip.fail("an excluded field arrives", f"payload{place.path}.{field.name}: {text}")
+    if place.in_iterable and not trip.is_json_request:
+        # An unset field whose value has to be sent counts as set in an `Iterable`.
+        arrived -= {field.name for field in place.shape.fields if _is_sent_if_unset(field)} - sent
+    if sent != arrived:
+        kind = "an unset field arrives as set" if arrived - sent else "a set field arrives as unset"
+        trip.fail(kind, f"payload{place.path}: sent {sorted(sent)}, received {sorted(arrived)}")
+
+
+def _is_sent_if_unset(field):
+    return field.presence in ("factory", "varying")
+
+
+def _without_serials(text):
+    return re.sub(r"\d+", lambda number: "serial" if int(number[0]) in SERIALS else number[0], text)
 
 
 def _compare_member(trip, place, got):
@@ -140,7 +193,7 @@ def _compare_leaf(trip, place, got):
         value = got if type(got) is int and got in SERIALS else value  # the factory has run again
     if kind == "Decimal" and type(value) is int and type(got) is Decimal:  # a default of 0
         value = Decimal(value)
-    if kind == "SecretStr" and value and value == got and not (trip.is_request or place.is_optional):
+    if kind == "SecretStr" and value and value == got and not (trip.reveals_secrets or place.is_optional):
         trip.fail("a secret is not masked", f"payload{place.path}")
     if type(value) is not type(got):
         trip.changed(f"{kind} arrives as {type(got).__name__}", place, got)
@@ -164,6 +217,7 @@ def check_hooks(trip, root, calls):
         for name in place.shape.hooks:
             places[name].append(place)
     in_members, repeated = _hooks_in_untagged_unions(trip, root)
+    in_excluded = {name for field in root.shape.excluded_fields() for name in field.shape.all_hooks()}
     for name, found in places.items():
         if name in repeated or (name in in_members and not found):  # another member may be tried
             found.clear()
@@ -183,6 +237,10 @@ def check_hooks(trip, root, calls):
                 name in in_members and root.shape.has_input_validator_outside_models
             ):  # the defaults of the member are validated
                 bounds[receiver] = least, most
+        if name in in_excluded and (root.is_response or role == "serializer"):
+            bounds.pop(
+                sender, None
+            )  # pydantic validates an excluded field of a stand-in, and never serializes it
         for side, (low, high) in bounds.items():
             if not low <= counts[side, name] <= high and (trip.protocol, side) != ("JSON", "client"):
                 amount = "too rarely" if counts[side, name] < low else "too often"

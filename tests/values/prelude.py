@@ -5,7 +5,7 @@ import contextvars
 import dataclasses
 import enum
 import functools
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -35,6 +35,7 @@ from pydantic import (
     model_validator,
 )
 from pydantic.dataclasses import dataclass as pydantic_dataclass
+from sqlalchemy.orm import configure_mappers
 from sqlmodel import SQLModel
 from typing_extensions import TypedDict  # pydantic requires this one before Python 3.12
 
@@ -50,6 +51,14 @@ Role = enum.Enum("Role", {"GUEST": "guest", "ADMIN": "admin"})
 Level = enum.IntEnum("Level", {"NONE": 0, "LOW": 1, "HIGH": 9})
 Kind = enum.StrEnum("Kind", ["CARD", "CASH"])
 Access = enum.Flag("Access", ["READ", "WRITE"])
+
+
+class Sentinel:
+    def __deepcopy__(self, memo):
+        return self  # pydantic copies a default that is a model, with all of its fields
+
+
+NOT_GIVEN = Sentinel()
 
 
 class Row:
@@ -91,6 +100,10 @@ def hook(name):
 def unrecorded(factory):
     """Return a default factory whose validators are not counted."""
     return lambda: contextvars.Context().run(lambda: side.set("factory") and factory())
+
+
+def session():
+    yield
 
 
 def next_serial():

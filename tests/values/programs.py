@@ -14,6 +14,8 @@ from tests.values.samples import FORMS, LEAVES, Sampler, forms_of
 from tests.values.shapes import PYDANTIC, RECORDS, SETS, Member, Shape
 
 EXAMPLES_PER_PROGRAM = 4
+# Every third program contains the next of these, so that even a short run has each unusual kind of field.
+FEATURES = ["exclude=True", " = 'auto'", " = NOT_GIVEN", "table=False", "Iterable[", "dict[Union["]
 SERVICE = """
 class Failed{number}(rpcfw.ServiceError):
     payload: Payload
@@ -25,6 +27,8 @@ class Values:
     async def upload(self, payload: AsyncIterator[Payload]) -> None:
         mailbox.received += [item async for item in payload]
     async def result(self) -> Payload:
+        return mailbox.outgoing
+    def commit(self, session: None = rpcfw.Depends(session)) -> Payload:
         return mailbox.outgoing
     async def download(self) -> AsyncIterator[Payload]:
         yield mailbox.outgoing
@@ -42,6 +46,7 @@ CONFIG = {"strict=True", "populate_by_name=True"}
 BASES = {"model": "BaseModel", "struct": "Struct", "typed dict": "TypedDict", "named tuple": "NamedTuple"}
 VALIDATED = ("model", "pydantic dataclass")
 KEYS = ["str", "str", "str", "int", "int", "UUID", "date", "Role", "Level", "bool"]
+KEY_UNIONS = [["int", "str"], ["str", "None"], ["str", "bool"], ["int", "str", "None"], ["int", "UUID"]]
 SET_ITEMS = ["int", "str", "UUID", "date", "Role", "bytes"]
 SERIALIZED = ["int", "str", "float", "Decimal", "date", "datetime", "UUID", "Role"]
 # A union has at most one member of each group, so that JSON can distinguish them.
@@ -64,11 +69,16 @@ class Scope(NamedTuple):
     in_model: bool = False
     modes: tuple[str, ...] = (*VALIDATORS, "serializer")  # the hooks that may appear
     may_be_strict: bool = True
+    in_serialized: bool = False
+    in_strict: bool = False
+    is_pydantic_field: bool = False  # the innermost class is a pydantic class
 
     def below(self, hooks=(), *, is_strict=False):
         # pydantic itself cannot validate JSON strictly once a before or wrap validator has received it.
         return self._replace(
             modes=tuple(mode for mode in self.modes if not (is_strict and mode in ("before", "wrap"))),
+            in_serialized=self.in_serialized or "serializer" in map(_mode, hooks),
+            in_strict=self.in_strict or is_strict,
             may_be_strict=self.may_be_strict
             and not any(name.startswith(("before", "wrap")) for name in hooks),
         )
@@ -92,10 +102,13 @@ class Program:
     def __init__(self, seed, number):
         self.seed, self.number = seed, number
         self._rng = random.Random(f"{seed} program {number}")
-        self._ids, self._classes = itertools.count(1), []
-        scope = Scope(self._rng.choice([1, 1, 1, 2, 2, 3]))
-        self.shape = self._rows(scope) if self._rng.random() < 0.15 else self._shape(scope, records=0.7)
-        self.types = "".join(self._classes) + f"Payload = {self.shape.text}\n"
+        self._draw_types()
+        if number % 3 == 0:
+            feature = FEATURES[number // 3 % len(FEATURES)]
+            while (
+                feature not in self.types or len(self._classes) > 3
+            ):  # a larger type may hide it in every value
+                self._draw_types()
         self.service = SERVICE.format(number=number)
         self.module = types.ModuleType(f"program{number}")
 
@@ -121,6 +134,12 @@ class Program:
             form = "int for Decimal"
         return Example(number, self, form, "".join(sampler.subclasses.values()), expected, sent)
 
+    def _draw_types(self):
+        self._ids, self._classes = itertools.count(1), []
+        scope = Scope(self._rng.choice([1, 1, 1, 2, 2, 3]))
+        self.shape = self._rows(scope) if self._rng.random() < 0.15 else self._shape(scope, records=0.7)
+        self.types = "".join(self._classes) + f"Payload = {self.shape.text}\n"
+
     def _shape(self, scope, records=0.35):
         rng, inner = self._rng, scope._replace(depth=scope.depth - 1)
         if scope.modes and rng.random() < 0.1:
@@ -137,6 +156,10 @@ class Program:
             return self._record(rng.choice(kinds + ["struct"] * 3 * (not scope.in_model)), inner)
         if scope.in_model and rng.random() < 0.02:
             return Shape("Any", "Optional[object]")
+        if scope.in_model and not scope.in_strict and scope.depth >= 0 and rng.random() < 0.1:
+            return self._iterable(scope)
+        if scope.is_pydantic_field and scope.depth >= 0 and rng.random() < 0.1:
+            return self._dict_with_key_union(scope)
         if scope.depth < 0 or rng.random() < 0.55:
             return _leaf(rng.choice([*LEAVES, "int", "int", "Decimal", "Decimal", "datetime"]))
         kind = rng.choice(
@@ -159,6 +182,22 @@ class Program:
         """Return a list of one class, which the sender converts in one step."""
         kind = self._rng.choice(["model", "model", "model", "dataclass", "pydantic dataclass", "table"])
         return _list_of(self._record(kind, scope._replace(depth=scope.depth - 1)))
+
+    def _iterable(self, scope):
+        # pydantic validates an item when it is read, so its hooks would run on the reader's side.
+        # By then, the item is no longer JSON, which a strict model would require.
+        item = self._shape(scope._replace(modes=(), may_be_strict=False), records=0.6)
+        shape = Shape("iterable", f"Iterable[{item.text}]", [item])
+        if self._rng.random() < 0.2 and not item.contains("Any"):
+            return Shape("union", f"Union[str, {shape.text}]", [_leaf("str"), shape])
+        return shape
+
+    def _dict_with_key_union(self, scope):
+        # A strict class may reject the JSON text of a number, unless the key can be a string.
+        members = self._rng.choice([each for each in KEY_UNIONS if "str" in each or not scope.in_strict])
+        key = Shape("key union", f"Union[{', '.join(members)}]", [*map(_leaf, members)])
+        item = self._shape(scope)
+        return Shape("dict", f"dict[{key.text}, {item.text}]", [key, item])
 
     def _untagged(self, scope):
         rng = self._rng
@@ -231,12 +270,21 @@ class Program:
         shape = Shape(kind, name)
         shape.options = {rng.choice(text.split("|")) for text in OPTIONS.get(kind, ()) if rng.random() < 0.3}
         shape.options -= set() if scope.may_be_strict else {"strict=True"}
+        if kind == "model" and not in_union and rng.random() < 0.15:
+            shape.options = {"table=False", "from_attributes=True"}
         if is_member and kind == "struct":
             shape.options = shape.options - {"array_like=True"} | {"tag=True"}
         scope = scope.below(is_strict="strict=True" in shape.options)
-        if scope.modes and kind in (*VALIDATED, "dataclass", "struct") and rng.random() < 0.25:
+        may_exclude = not scope.in_serialized  # an outer serializer would drop the field from an argument
+        extends_table = "table=False" in shape.options
+        if extends_table:  # pydantic passes Python objects to SQLModel's constructor, even from JSON
+            scope = scope._replace(may_be_strict=False)
+        # That constructor also runs model validators a second time.
+        elif scope.modes and kind in (*VALIDATED, "dataclass", "struct") and rng.random() < 0.25:
             shape.hooks = [f"{rng.choice(scope.modes) if is_model else 'post_init'}{next(self._ids)}"]
-        scope = scope.below(shape.hooks)._replace(in_model=scope.in_model or is_model)
+        scope = scope.below(shape.hooks)._replace(
+            in_model=scope.in_model or is_model, is_pydantic_field=is_model
+        )
         if kind == "named tuple" and scope.in_model and is_pydantic_before(2, 14):  # rejected at startup
             scope = scope._replace(modes=tuple(mode for mode in scope.modes if mode != "serializer"))
         if kind == "root model":
@@ -246,6 +294,7 @@ class Program:
         methods = [_class_hook(hook) for hook in shape.hooks]
         annotations = {}
         is_generic = not in_union and kind not in ("table", "pydantic dataclass") and rng.random() < 0.15
+        is_generic = is_generic and not extends_table
         for index in range(rng.choice([1, 1, 2, 2, 3, 4])):
             is_decorated = (
                 kind in VALIDATED and scope.modes and rng.random() < 0.2 and not (is_generic and index == 0)
@@ -258,6 +307,8 @@ class Program:
                 shape.text, annotations[field] = f"{name}[{field.shape.text}]", "T"
             elif rng.random() < 0.55 and not (in_union and index == 0):
                 self._add_default(kind, field)
+                if kind == "model":
+                    self._vary_model_field(field, scope, may_exclude=may_exclude)
         if is_member and (kind == "model" or (tag and kind != "struct")):
             self._field(shape, _leaf(f"Literal[{tag or repr(name)}]"), "kind")
         if kind == "table":
@@ -283,10 +334,29 @@ class Program:
         lines = [
             _declaration(kind, field, annotations.get(field, field.shape.text)) for field in shape.fields
         ]
+        if extends_table:
+            self._add_table_base(shape)
         self._classes.append(
             _header(shape, is_generic) + "".join(f"    {line}\n" for line in lines + methods)
         )
         return shape
+
+    def _add_table_base(self, model):
+        table = Shape("table", f"TableOf{model.name}")
+        key = self._field(table, _leaf("int"), "id")
+        self._classes.append(f"{_header(table, False)}    {_declaration('table', key, 'int')}\n")
+        self._classes.append("configure_mappers()\n")  # until then, the inherited attribute cannot be read
+        model.fields.insert(0, key)
+
+    def _vary_model_field(self, field, scope, *, may_exclude):
+        """Sometimes exclude a field that has a default, or give it a default of another type."""
+        has_serializer = any(_mode(name) == "serializer" for name in field.shape.all_hooks())
+        if not has_serializer and self._rng.random() < 0.4:
+            field.default = self._rng.choice(_mistyped_defaults(field.shape, scope))
+            field.presence = "constant"
+            field.has_mistyped_default = True
+        if may_exclude and field.default:
+            field.is_excluded = self._rng.random() < 0.35
 
     def _field(self, owner, shape, name=None):
         if owner.kind == "table" and shape.unhooked.kind == "root model":  # any column may be None
@@ -305,10 +375,14 @@ class Program:
         if kind == "typed dict":
             field.presence = "not required"
             return
+        if any(part.fields and part.contains("iterable") for part in field.shape.parts()):
+            return  # the default could hold an iterator, which can be neither copied nor compared
         field.default = Sampler(self._rng, is_ordinary=True, depth=2).draw(field.shape)[0]
         if field.shape.kind == "Decimal" and self._rng.random() < 0.15:
             field.default = "0"
-        is_mutable = field.default != "None" and field.shape.contains(*RECORDS, "list", "set", "dict", "Any")
+        is_mutable = field.default != "None" and field.shape.contains(
+            *RECORDS, "list", "iterable", "set", "dict", "Any"
+        )
         needs_factory = is_mutable and (kind != "model" or field.shape.contains("table"))
         needs_factory = needs_factory or self._rng.random() < 0.15
         is_empty = field.default in ("[]", "{}")
@@ -321,6 +395,19 @@ def _leaf(kind):
 
 def _list_of(item):
     return Shape("list", f"list[{item.text}]", [item])
+
+
+def _mistyped_defaults(shape, scope):
+    """Return the defaults that the sender does not mistake for the contents of a class or a tuple."""
+    parts = shape.parts(stop=(*RECORDS, "list", "dict", "iterable"))
+    defaults = ["None", "None", "'auto'"]
+    if not scope.in_serialized:  # a sentinel in the output of a model serializer is rejected
+        defaults += ["NOT_GIVEN"] * 2
+    if any(part.kind == "SecretStr" for part in parts):
+        return ["None"]  # any other default would be masked
+    if not any(part.kind in (*RECORDS, "pair") for part in parts):
+        defaults += ["[]", "{}"]
+    return defaults
 
 
 def _mode(hook):
@@ -340,6 +427,10 @@ def _header(shape, is_generic):
         return f"@pydantic_dataclass({', '.join(arguments)})\nclass {shape.name}:\n"
     if shape.kind == "table":  # with its own metadata, so that a program can be loaded again
         return f"class {shape.name}(SQLModel, table=True):\n    metadata = sqlmodel.MetaData()\n"
+    if "table=False" in options:
+        return (
+            f"class {shape.name}(TableOf{shape.name}, table=False):\n    model_config = dict(table=False)\n"
+        )
     return f"class {shape.name}({', '.join([BASES[shape.kind], *generic, *options])}):\n"
 
 
@@ -352,7 +443,7 @@ def _declaration(kind, field, annotation):
     elif field.presence == "factory":
         factory = "unrecorded(lambda: {})" if field.shape.contains(*RECORDS) else "lambda: {}"
         arguments = [f"default_factory={factory.format(field.default)}"]
-    elif field.default in ("[]", "{}") and kind != "named tuple":
+    elif field.default in ("[]", "{}") and kind != "named tuple" and not field.has_mistyped_default:
         arguments = [f"default_factory={'list' if field.default == '[]' else 'dict'}"]
     elif field.default:
         arguments = [f"default={field.default}"]
@@ -360,6 +451,8 @@ def _declaration(kind, field, annotation):
         arguments += [f"validation_alias='{field.read_as}'", f"serialization_alias='{field.written_as}'"]
     elif field.read_as.endswith("Alias"):
         arguments.append(f"{'alias' if kind in VALIDATED else 'name'}='{field.read_as}'")
+    if field.is_excluded:
+        arguments.append("exclude=True")
     if kind == "table":
         arguments.append("primary_key=True" if field.name == "id" else "sa_type=sqlmodel.JSON")
     if arguments in ([], [f"default={field.default}"]):

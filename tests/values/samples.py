@@ -50,6 +50,7 @@ EXTREMES = {
 }
 ENCODED = {"b''": "b''", "b'hi'": "b'aGk='", "b'aGk='": "b'YUdrPQ=='"}
 BRACKETS = {"list": "[{}]", "tuple": "tuple([{}])", "set": "set([{}])", "frozenset": "frozenset([{}])"}
+BRACKETS["iterable"] = BRACKETS["list"]
 FORMS = ("subclass", "bare generic", "dict", "row", "other class", "unrelated")
 STAND_INS = ("dict", "row", "other class")
 
@@ -75,6 +76,8 @@ class Sampler:
             return "None", "None"
         if kind in ("optional", "hooked"):
             return self.draw(shape.items[0])
+        if kind == "key union":
+            return self.draw(rng.choice(shape.items))
         if kind in UNIONS:
             member = rng.choice(shape.items)
             needs_instance = (
@@ -90,10 +93,14 @@ class Sampler:
             entries = {keys.draw(shape.items[0])[0]: None for _ in range(count)}
             pairs = [[f"{key}: {text}" for text in self.draw(shape.items[1])] for key in entries]
             return _joined("{{{}}}", pairs)
-        inner = keys if kind in SETS else self
+        # In an `Iterable`, an invalid Decimal would not be rejected until it is read.
+        is_ordinary = kind in SETS or (kind == "iterable" and shape.contains("Decimal"))
+        inner = keys if is_ordinary else self
         return _joined(BRACKETS[kind], [inner.draw(shape.items[0]) for _ in range(count)])
 
     def _leaf(self, kind):
+        if kind == "None":
+            return "None", "None"
         is_extreme = kind in EXTREMES and not self.is_ordinary and self.rng.random() < 0.12
         text = self.rng.choice(EXTREMES[kind] if is_extreme else LEAVES.get(kind) or [kind[8:-1]])
         if self.is_validated:

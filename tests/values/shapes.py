@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 MODELS = ("model", "root model", "table")
@@ -30,6 +32,10 @@ class Shape:
         return not (self.items or self.fields)
 
     @property
+    def has_key_union(self):
+        return self.kind == "dict" and self.items[0].kind == "key union"
+
+    @property
     def unhooked(self):
         return self.items[0].unhooked if self.kind == "hooked" else self
 
@@ -50,6 +56,13 @@ class Shape:
     def contains(self, *kinds):
         return any(part.kind in kinds for part in self.parts())
 
+    def all_hooks(self):
+        return [name for part in self.parts() for name in part.hooks]
+
+    def excluded_fields(self):
+        """Return the fields with `exclude=True`, at any depth."""
+        return [field for part in self.parts() for field in part.fields if field.is_excluded]
+
     def member_for(self, value):
         """Return the member of a union that a value belongs to, or None."""
         return next((member for member in self.items if member.describes(value)), None)
@@ -58,6 +71,8 @@ class Shape:
         """Return whether a value has this type, as far as it differs from the other members of a union."""
         if self.kind == "list":
             return type(value) is list and all(map(self.items[0].describes, value))
+        if self.kind == "iterable":
+            return isinstance(value, list | Iterator)
         if self.kind == "hooked":
             return self.items[0].describes(value)
         if self.kind == "typed dict":
@@ -74,9 +89,18 @@ class Member:
     presence: str = "required"  # or "not required", "constant", "factory", "varying"
     default: str = ""  # source text
     default_repr: str | None = None  # known once the program is loaded
+    has_mistyped_default: bool = False
+    is_excluded: bool = False
 
 
 ANY = Shape("Any", "Any")
+MISTYPED = Shape("mistyped default", "object")
+
+
+@functools.cache
+def _items_of(iterator):
+    """Return the items of an iterator, even if this function has already consumed it."""
+    return [*iterator]
 
 
 class Place(NamedTuple):
@@ -90,16 +114,21 @@ class Place(NamedTuple):
     is_optional: bool = False  # a default, which the sender may omit
     is_unset: bool = False  # a model's constant default, which must not be validated
     is_unnamed: bool = False  # under a model serializer, whose output names no members of unions
+    in_iterable: bool = False  # pydantic validates the value when it is read
+    is_response: bool = False  # excluded fields are not part of the value
     field: Member | None = None
 
     def children(self):
         """Return the direct parts of the value, by their step in the path."""
         shape, value, kind = self.shape, self.value, self.shape.kind
+        if kind == "iterable" and not isinstance(value, list):
+            value = _items_of(value)
         inner = self._replace(
             in_model=self.in_model or kind in PYDANTIC,
             is_exact=self.is_exact or kind in UNIONS or "strict=True" in shape.options,
             is_unnamed=self.is_unnamed
             or (kind in ("model", "pydantic dataclass") and "serializer" in "".join(shape.hooks)),
+            in_iterable=self.in_iterable or kind == "iterable",
             field=None,
         )
         if kind in RECORDS:
@@ -124,14 +153,18 @@ class Place(NamedTuple):
         for field in self.shape.fields:
             if isinstance(value, dict) and field.name not in value:
                 continue
+            if field.is_excluded and self.is_response:
+                continue
             item = value[field.name] if isinstance(value, dict) else getattr(value, field.name)
             if self.shape.kind in MODELS:
                 is_default = field.name not in value.model_fields_set
                 is_unset = is_default and field.presence == "constant"
+                # Without its excluded fields, the data no longer equals the default.
+                is_unset = is_unset and not field.shape.excluded_fields()
             else:
                 is_default, is_unset = repr(item) == field.default_repr or field.presence == "varying", False
             found[f".{field.name}"] = self._replace(
-                shape=field.shape,
+                shape=MISTYPED if is_default and field.has_mistyped_default else field.shape,
                 value=item,
                 path=f"{self.path}.{field.name}",
                 is_optional=self.is_optional or is_default,

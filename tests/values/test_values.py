@@ -17,10 +17,11 @@ from tests.values.differences import DIFFERENCES
 @pytest.mark.long_cases
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("core", ["default", "plain"])
-@pytest.mark.parametrize("examples", [120, pytest.param(320, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("examples", [88, pytest.param(320, marks=pytest.mark.slow)])
 def test_a_value_arrives_unchanged_or_is_rejected_clearly(core, examples):
     first = 2 * examples + (examples if core == "plain" else 0)  # each case has its own examples
     setting = {"RPCFW_CORE": "plain"} if core == "plain" else {}  # a process cannot change its core
+    coverage = ["--all-kinds"] if SEED == 0 else []  # another seed may miss a kind
     done = subprocess.run(
         [
             sys.executable,
@@ -29,6 +30,7 @@ def test_a_value_arrives_unchanged_or_is_rejected_clearly(core, examples):
             f"--seed={SEED}",
             f"--first={first}",
             f"--examples={examples}",
+            *coverage,
         ],
         cwd=Path(__file__).parents[2],
         env=os.environ | setting,
