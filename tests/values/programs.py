@@ -351,6 +351,8 @@ class Program:
     def _vary_model_field(self, field, scope, *, may_exclude):
         """Sometimes exclude a field that has a default, or give it a default of another type."""
         has_serializer = any(_mode(name) == "serializer" for name in field.shape.all_hooks())
+        if scope.in_serialized and field.shape.contains("Base64Bytes"):
+            has_serializer = True  # pydantic's own, which only accepts bytes
         if not has_serializer and self._rng.random() < 0.4:
             field.default = self._rng.choice(_mistyped_defaults(field.shape, scope))
             field.presence = "constant"
@@ -405,6 +407,8 @@ def _mistyped_defaults(shape, scope):
         defaults += ["NOT_GIVEN"] * 2
     if any(part.kind == "SecretStr" for part in parts):
         return ["None"]  # any other default would be masked
+    if any(part.kind == "Access" for part in parts):
+        return ["None"]  # gRPC rejects any other default for a flag
     if not any(part.kind in (*RECORDS, "pair") for part in parts):
         defaults += ["[]", "{}"]
     return defaults
