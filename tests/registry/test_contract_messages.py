@@ -41,7 +41,6 @@ def place_of(kind):
     return SimpleNamespace(patience_s=5, open=lambda: kind(store))
 
 
-@pytest.mark.usefixtures("virtual_clock")
 @pytest.mark.parametrize(
     ("kind", "message"),
     [
@@ -50,12 +49,11 @@ def place_of(kind):
         (YieldsAddresses, "must contain Registration objects, not 'tcp:"),
     ],
 )
-async def test_a_failure_names_its_cause(kind, message):
+async def test_a_failure_names_its_cause(kind, message, virtual_clock):
     with pytest.raises(AssertionError, match=message):
         await registry_contract.a_registration_is_seen_and_goes_on_leaving(place_of(kind))
 
 
-@pytest.mark.usefixtures("virtual_clock")
-async def test_a_watch_that_hangs_after_closing_fails_the_test():
+async def test_a_watch_that_hangs_after_closing_fails_the_test(virtual_clock):
     with pytest.raises(AssertionError, match="did not stop after the registry was closed"):
         await registry_contract.closing_ends_watches_and_leaves_no_task(place_of(HangsIfWatchedAfterClosing))

@@ -153,7 +153,8 @@ def simulation(request: pytest.FixtureRequest) -> Iterator[Simulation]:
 def virtual_clock(request: pytest.FixtureRequest) -> Iterator[VirtualClock]:
     """Provide a virtual clock, so that sleeps and timeouts complete without delay. Real I/O raises `RealIOError`.
 
-    An async test that uses this fixture runs in virtual time automatically. A sync test calls `virtual_clock.run`.
+    An async test runs in virtual time if it has this fixture as a parameter; `usefixtures` is not enough. A sync test
+    calls `virtual_clock.run`.
     """
     from rpcfw.testing._loop.virtual_clock import VirtualClock
 
