@@ -1,6 +1,7 @@
 """Single deployments and failures of a replicated service, in virtual time. The simulation combines many more."""
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 import itertools
@@ -69,13 +70,15 @@ class Cluster:
         self.urls = [f"tcp://n{number}:7000" for number in range(size)]
         self.hosts = [simulation.host(f"n{number}") for number in range(size)]
         self.servers, self.exits, self.settings = {}, {}, settings
+        self.expected_stop = contextlib.nullcontext
 
     async def deploy(self, service, *numbers, crash=False):
         """Restart some members, or all of them, at the same time."""
         self.service = service
         for number in numbers or range(len(self.urls)):
             if number in self.servers and not crash:
-                await self.hosts[number].call(self.servers[number].close)
+                with self.expected_stop():
+                    await self.hosts[number].call(self.servers[number].close)
             self.hosts[number].crash()
             self.hosts[number].run(functools.partial(self._serve, number, service))
         await asyncio.sleep(1.5)
@@ -96,6 +99,9 @@ class Cluster:
                 await server.wait_closed()
         except raft.Diverged as error:
             self.exits[number] = str(error)
+        except RuntimeError:
+            with self.expected_stop():
+                raise
 
     async def call(self, name, *arguments, at=0, service=None):
         async with rpcfw.connect(self.urls[at], timeout_s=3) as client:
@@ -197,6 +203,7 @@ async def test_members_with_different_initial_states_reject_calls(cluster):
 
 @simulated(3, options=raft.MemberOptions(compact_after_bytes=200))
 async def test_a_value_that_cannot_be_saved_stops_neither_calls_nor_deployments(cluster):
+    cluster.expected_stop = lambda: pytest.raises(RuntimeError, match="stopped without a snapshot")
     await cluster.deploy(version())
     for _ in range(4):
         await cluster.call("add", 2**63 - 1)

@@ -16,8 +16,9 @@ from examples.ports import free_url
 from rpcfw import raft
 from rpcfw._cli.commands.raft import _error_of
 from rpcfw.raft.monitor import Monitor
-from rpcfw.raft.services import layout, saving, values
+from rpcfw.raft.services import checkpoints, layout, saving, values
 from rpcfw.raft.services.state_machine import ServiceMachine
+from rpcfw.testing import SimStorage, simulate
 from tests.raft.test_replicated_deploys import simulated
 from tests.raft.test_replicated_state import LEAVES, machine_of
 
@@ -122,6 +123,48 @@ def test_a_slow_final_snapshot_does_not_report_a_missing_leader(caplog):
 
     play()
     assert "has no leader" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("command", "save_s", "error"),
+    [("refund", 0, RuntimeError), ("pay", 10, TimeoutError)],
+    ids=["fails", "slow"],
+)
+def test_a_stop_without_its_snapshot_raises_and_keeps_the_log(command, save_s, error, caplog):
+    url = "tcp://n1:7000"
+
+    async def save(serialize):
+        await asyncio.sleep(save_s)
+        return serialize()
+
+    async def run(host, *commands):
+        limits = rpcfw.Limits(block_threshold_s=None)
+        server = raft.serve(Book, url, data=SimStorage(host.disk), limits=limits, grace_s=1)
+        async with server, rpcfw.connect(url) as client:
+            return [await getattr(client.stub(Book), each)() for each in commands]
+
+    async def main(host):
+        with mock.patch.object(saving, "_in_own_thread", save), pytest.raises(error):
+            await run(host, "pay", "pay", command)
+        _, events = await run(host, "correct", "view")
+        assert events[:2] == [0, 1]
+
+    async def scenario(simulation):
+        await simulation.host("n1").run(main)
+
+    simulate(scenario)
+    assert caplog.text.count("stopped without a snapshot") == 1
+
+
+@simulated(3)
+async def test_a_backup_does_not_wait_a_tick_for_each_part_of_the_comparison(cluster):
+    await cluster.deploy(Book)
+    leader = (await cluster.call("status", service=raft.Admin)).leader
+    with mock.patch.object(saving, "_LARGE_VALUES", 0), mock.patch.object(checkpoints, "_PART_VALUES", 1):
+        async with rpcfw.connect(leader) as client:
+            await asyncio.gather(*(client.stub(Book).pay() for _ in range(40)))
+            async with asyncio.timeout(20 * checkpoints._TICK_S):  # virtual time
+                assert await backed_up(client) == [*range(40)]
 
 
 def test_the_leader_rejects_the_copy_of_a_follower_that_has_diverged(caplog):

@@ -234,7 +234,6 @@ async def serve_opened(
         ):
             if not server.endpoints:  # the application's factory may have started the server
                 await _start(server)
-            raft_monitors = server._raft_monitors()  # the server only has them while it runs
             shutdown.watch(server, has_lifespan=opened.has_lifespan)
             try:
                 with probes.checking(registrations.checks()) if probes else contextlib.nullcontext():
@@ -249,9 +248,6 @@ async def serve_opened(
             except BaseException:
                 await server.close()
                 raise
-    for monitor in raft_monitors:
-        if monitor.stop_error:
-            raise CommandError(monitor.stop_error)
 
 
 def _statistics(server: rpcfw.Server, options: RunOptions) -> AbstractAsyncContextManager[None]:

@@ -8,15 +8,19 @@ parts that covers the whole state. It is spread over time, so that it takes only
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from typing import NamedTuple
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.agreement import OutcomeAgreement
 from rpcfw.raft.services.roster import Roster
 from rpcfw.raft.services.saving import BUSY_SHARE, IDLE_SHARE, Saved, Saver
 from rpcfw.raft.services.state_machine import CompareState, RecordChecksums, ServiceMachine
+
+logger = get_logger("rpcfw_raft")
 
 _TICK_S = 0.1
 _PART_S, _PART_VALUES = 0.01, 10_000
@@ -71,20 +75,50 @@ class Checkpoints:
         """Do the work that is due, ten times per second."""
         machine = self._machine
         ledger = self._machine.ledger
-        driver = self._driver
         earlier = [0] * _CONFIRM_TICKS  # `ledger.last` at each of the previous ticks
         while True:
-            await asyncio.sleep(_TICK_S)
+            tick_at = self._loop.time() + _TICK_S
+            if self._is_pass_awaited:
+                await self._hurry_pass(until=tick_at)
+            await asyncio.sleep(max(0, tick_at - self._loop.time()))
             machine.clock.follow(machine.time)
             earlier.append(ledger.last)
             if ledger.confirmed < earlier.pop(0):
                 self._agreement.request()
-            if not driver.application.is_current or driver.failed.done() or driver.monitor.problem:
+            if not self._is_state_usable:
                 continue
             if self._may_log_control_entries:
                 self._log_control_entries()
             if self._is_snapshot_due and not self._keeps_log:
                 self._snapshots.begin()
+
+    async def _hurry_pass(self, until: float) -> None:
+        """Log each part of an awaited pass as soon as a majority has confirmed the previous one.
+
+        A command therefore waits for at most one part.
+        """
+        application = self._driver.application
+        with contextlib.suppress(TimeoutError, RpcError):  # the next tick continues the pass
+            async with asyncio.timeout_at(until):
+                while self._driver.node.takes_commands:
+                    _, index = self._last_control_entry
+                    await application.reads.wait_for(index, application.applied)
+                    await self._agreement.wait()
+                    if not (
+                        self._is_pass_awaited and self._is_state_usable and self._may_log_control_entries
+                    ):
+                        return
+                    self._log_control_entries()
+
+    @property
+    def _is_pass_awaited(self) -> bool:
+        """Whether a backup or a snapshot waits for a pass over the state."""
+        return bool(self._interval_s) and self._agreement.awaited_pass > self._machine.last_complete_pass
+
+    @property
+    def _is_state_usable(self) -> bool:
+        driver = self._driver
+        return driver.application.is_current and not driver.failed.done() and not driver.monitor.problem
 
     @property
     def _may_log_control_entries(self) -> bool:
@@ -149,7 +183,7 @@ class Checkpoints:
         if not self._interval_s:
             return
         awaited_pass = self._agreement.awaited_pass
-        is_urgent = awaited_pass > machine.last_complete_pass
+        is_urgent = self._is_pass_awaited
         # Wait long enough after the previous part that comparisons take only `share` of the time.
         last_part_s = machine.comparing_s - self._comparing_s_before_part
         if not is_urgent and now < self._part_logged_at + last_part_s / share:
@@ -179,17 +213,32 @@ class Checkpoints:
         self._driver.schedule()
 
     async def finish(self) -> None:
-        """Take a snapshot before the member stops, so that the next version of the code replays nothing."""
+        """Take a snapshot before the member stops, so that the next version of the code replays nothing.
+
+        Raises:
+            RuntimeError: if the state cannot be saved.
+        """
         self._saver.is_stopping = True
         self._driver.monitor.is_stopping = True
         self._agreement.give_up("this member is stopping")
         if (self._machine.commands_run or self._machine.attributes.needs_snapshot) and not self._keeps_log:
-            await self._snapshots.compact()
+            try:
+                await self._snapshots.compact()
+            except asyncio.CancelledError:
+                # The server cancels a lifespan that takes too long to exit, and then raises `TimeoutError`.
+                self._report_missing_snapshot("it ran out of time, so consider a longer grace period")
+                raise
             if error := self._driver.application.snapshot_error:
-                self._driver.monitor.fail_stop(
-                    f"{self._driver.node.id} stopped without a snapshot: {error}. Its log is complete, so restart it "
-                    "with code that gives the logged commands the same results"
-                )
+                raise RuntimeError(self._report_missing_snapshot(error))
+
+    def _report_missing_snapshot(self, reason: str) -> str:
+        """Log that this member stops without a snapshot, and return the message."""
+        message = (
+            f"{self._driver.node.id} stopped without a snapshot: {reason}. Its log is complete, so restart it "
+            "with code that gives the logged commands the same results"
+        )
+        logger.error("%s", message)
+        return message
 
     async def _save(self) -> Saved | None:
         """Return the state for a snapshot, or None if the log must be kept instead."""
