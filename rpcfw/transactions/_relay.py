@@ -15,7 +15,7 @@ import contextlib
 import dataclasses
 import inspect
 from collections import Counter
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator, Collection, Sequence
 from typing import Any, NamedTuple
 
 from msgspec import msgpack
@@ -33,7 +33,6 @@ from rpcfw.transactions._store import (
     Reserved,
     check_format,
     describe,
-    fetch,
     listed,
     new_id,
     now_ms,
@@ -45,14 +44,25 @@ _BATCH = 100
 _TIMEOUT_S = 60.0
 _TURN_S = _MAX_REST_S = 1.0
 _MIN_POLL_S, _MAX_POLL_S = 0.005, 0.5
-_DUE = """SELECT due.*, notes.state, notes.metadata FROM (
+_DUE = """SELECT due.*,
+    (SELECT state FROM rpcfw_steps AS notes WHERE notes.id = due.id) AS notes_state,
+    (SELECT metadata FROM rpcfw_steps AS notes WHERE notes.id = due.id) AS notes
+FROM (
     SELECT number, id, message_key, topic, format, CASE WHEN length(body) <= 65536 THEN body END AS body,
     sent_at, due_at, error FROM rpcfw_outbox AS own
     WHERE application = :application AND NOT ({skips}) AND NOT EXISTS (
         SELECT 1 FROM rpcfw_outbox AS other
         WHERE other.message_key = own.message_key AND other.application = own.application AND other.due_at > :now
+        {no_join}
     ) ORDER BY number LIMIT {limit}
-) AS due LEFT JOIN rpcfw_steps AS notes ON notes.id = due.id ORDER BY number"""
+) AS due ORDER BY number"""
+# A healthy outbox is empty, so PostgreSQL's statistics and cached plans assume that scanning it is free. In a burst,
+# such a plan reads the whole table for each message. The next two constants leave the planner only index lookups.
+_NO_JOIN = "OFFSET 0"
+"""Keeps PostgreSQL from turning a subquery into a join, which may not look up its rows by key."""
+_USE_INDEXES = """SELECT set_config('enable_seqscan', 'off', true), set_config('enable_sort', 'off', true),
+    set_config('jit', 'off', true)"""
+"""Settings for one transaction. JIT is off because the high estimates of disabled plans would trigger it."""
 _logger = get_logger("rpcfw.transactions")
 
 
@@ -235,6 +245,7 @@ class Relay:
             self._sending[key] = row, slow_at if slow_at > now_ms() else now_ms(_TURN_S / 2)
 
         async def record(connection: Connection) -> None:
+            await self._use_indexes(connection)
             for statement, rows in changes.items():
                 if rows:
                     await connection.execute(statement, [*rows])
@@ -279,8 +290,9 @@ class Relay:
             f"topic = :topic{at} AND due_at >= {1 if lane.only_postponed else 0}"
             for at, lane in enumerate(lanes_to_skip)
         )
-        query = _DUE.format(skips=skips or "1 = 0", limit=_BATCH)
-        for row in map(_Row._make, await fetch(self._store, query, now=now_ms(), **values)):
+        no_join = _NO_JOIN if self._store.dialect == "postgresql" else ""
+        query = _DUE.format(skips=skips or "1 = 0", limit=_BATCH, no_join=no_join)
+        for row in map(_Row._make, await self._fetch(query, now=now_ms(), **values)):
             group = rows_by_key.setdefault(row.key, [])
             group.append(row)
             # A message counts for the lane of its key's first message. Postponed messages have their own lane, so that
@@ -290,10 +302,21 @@ class Relay:
             names, keys = listed(rows_by_key)
             query = f"""SELECT message_key, MIN(number) FROM rpcfw_outbox
                 WHERE application = :application AND message_key IN ({names}) AND ({skips}) GROUP BY message_key"""
-            for key, first_skipped in await fetch(self._store, query, **values, **keys):
+            for key, first_skipped in await self._fetch(query, **values, **keys):
                 rows_by_key[key] = [row for row in rows_by_key[key] if row.number < first_skipped]
         ready = {key: group for key, group in rows_by_key.items() if group and key not in busy_keys}
         return ready, lane_sizes
+
+    async def _fetch(self, query: str, **values: Any) -> Sequence[Sequence[Any]]:
+        async def read(connection: Connection) -> Sequence[Sequence[Any]]:
+            await self._use_indexes(connection)
+            return await connection.fetch(query, values)
+
+        return await transact(self._store, read)
+
+    async def _use_indexes(self, connection: Connection) -> None:
+        if self._store.dialect == "postgresql":
+            await connection.fetch(_USE_INDEXES, {})
 
     def _may_deliver(self, term: _Term | None) -> bool:
         return term is not None and term is self.term and now_ms() < term.until and not self.is_paused
@@ -347,7 +370,7 @@ class Relay:
             query = "SELECT body FROM rpcfw_outbox WHERE number = :number AND id = :id"
             # Read one large body at a time, so that these reads do not occupy all reserved connections.
             async with self._reading:
-                rows = await fetch(self._store, query, number=row.number, id=row.id)
+                rows = await self._fetch(query, number=row.number, id=row.id)
             if not rows:  # it has been discarded
                 return []
             body = bytes(rows[0][0])
