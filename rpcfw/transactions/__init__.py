@@ -9,6 +9,7 @@ Example:
 """
 
 from rpcfw._imports import _keeper
+from rpcfw.transactions._aborts import AbortReason
 from rpcfw.transactions._application import Transactions
 from rpcfw.transactions._context import Aborted, AlreadyStarted, Context, OutcomeUnknown, current, session
 from rpcfw.transactions._log import Status
@@ -17,6 +18,7 @@ from rpcfw.transactions._outbox import Topic
 from rpcfw.transactions._store import Connection, Store
 
 __all__ = [
+    "AbortReason",
     "Aborted",
     "AlreadyStarted",
     "Connection",

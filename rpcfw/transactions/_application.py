@@ -223,6 +223,7 @@ class Transactions:
             Aborted: The block timed out, raised `RpcError`, caught the error of a step, or did not await one.
             AlreadyStarted: The ID has been used.
             OutcomeUnknown: The database failed during the commit.
+            RpcError: UNAVAILABLE if the database failed while `id` was stored. The block has not run.
         """
         check_number(timeout_s, "timeout_s")
         if id is not None:

@@ -14,7 +14,16 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._protocols.dispatcher.outages import reports_outage
 from rpcfw.crash_points import crash_point
-from rpcfw.errors import Code, Origin, RpcError, ServiceError, error_info
+from rpcfw.errors import Code, RpcError, ServiceError, error_info
+from rpcfw.transactions._aborts import (
+    DOWNSTREAM_FAILED,
+    SEE_LOG,
+    TIMED_OUT,
+    Abort,
+    AbortReason,
+    may_name_servers,
+    reason_for,
+)
 from rpcfw.transactions._awaiting import ExpectedCall, NeverAwaited, check_awaited
 from rpcfw.transactions._context import (
     OUTAGE,
@@ -30,7 +39,16 @@ from rpcfw.transactions._methods import COMPLETE, UNDO
 from rpcfw.transactions._store import describe, new_id
 from rpcfw.transactions.coordinator import machine
 from rpcfw.transactions.coordinator.active import ActiveTransactions, seen_by
-from rpcfw.transactions.coordinator.machine import Decide, Enlist, Event, Lock, Message, Outcome, State
+from rpcfw.transactions.coordinator.machine import (
+    Decide,
+    Enlist,
+    Event,
+    Expire,
+    Lock,
+    Message,
+    Outcome,
+    State,
+)
 
 _ABORT_S = 1.0
 """How long a failed block waits for its abort to be logged, and the delay before that write is retried."""
@@ -55,6 +73,10 @@ class Scheme:
         # A step is logged once its server is chosen, which may happen out of order. Branch IDs sort in call order.
         if isinstance(event, Enlist) and after is not state:
             return replace(after, branches=tuple(sorted(after.branches, key=lambda one: one.name)))
+        if state.outcome == "open" and isinstance(event, Abort):
+            return replace(after, abort_reason=event.reason)
+        if state.outcome == "open" and isinstance(event, Expire):
+            return replace(after, abort_reason=TIMED_OUT)
         has_just_committed = state.outcome == "open" and after.outcome == "committed"
         if not has_just_committed:
             return after
@@ -94,6 +116,7 @@ class Block:
         self.is_closed = self.holds_keys = False
         self.before_abort: list[Event] = []
         self._failure: BaseException | None = None
+        self._failed_step = ""
         self._running = self._last_branch = 0
         self._idle = asyncio.Event()
 
@@ -112,29 +135,38 @@ class Block:
         """Log an event of this attempt. It has no effect on a later attempt with the same ID."""
         return self.active.post(self.id, event, owner=self._attempt_id)
 
-    def abort(self) -> asyncio.Future[State]:
+    def abort_reason(self, error: BaseException) -> AbortReason:
+        """Return why the saga aborts, given the error that has ended its block."""
+        # The first failure has already prevented the commit. A cancellation is only the effect of another error.
+        if isinstance(self._failure, Exception):
+            error = self._failure
+        return reason_for(error, self._failed_step)
+
+    def abort(self, reason: AbortReason) -> asyncio.Future[State]:
         """Log the abort, and return the first write. While the database is down, retry in the background."""
 
         def retry(written: asyncio.Future[State]) -> None:
             error = written.exception()
             if isinstance(error, RpcError) and error.code is Code.UNAVAILABLE and not self.active.has_stopped:
-                written.get_loop().call_later(_ABORT_S, self.abort)
+                written.get_loop().call_later(_ABORT_S, self.abort, reason)
 
         for event in self.before_abort:
             self.post(event)
-        written = self.post(Decide(commit=False))
+        written = self.post(Abort(commit=False, reason=reason))
         written.add_done_callback(retry)
         return written
 
     @contextlib.contextmanager
-    def part(self) -> Iterator[None]:
-        """Run a call or an inner block. The commit waits for it, and is prevented if it raises."""
+    def part(self, step: str = "") -> Iterator[None]:
+        """Run the call of `step`, or an inner block. The commit waits for it, and is prevented if it raises."""
         self._running += 1
         self._idle.clear()
         try:
             yield
         except BaseException as error:
-            self._failure = self._failure or error
+            if self._failure is None:
+                self._failure = error
+                self._failed_step = step
             raise
         finally:
             self._running -= 1
@@ -183,7 +215,8 @@ async def run_block(
         )
     state = SagaState(id or new_id(), timeout_s, owner=new_id())
     if id is not None:
-        state = await _claim(active, log, state, retry_aborted=retry_aborted)
+        with _reporting_outage(id):
+            state = await _claim(active, log, state, retry_aborted=retry_aborted)
     # Skip the coordinator's read of this ID. It would find nothing, or only the row that `_claim` just wrote.
     log.new.add(state.gid)
     active.post(state.gid, state)  # it is written together with the first step
@@ -196,7 +229,8 @@ async def run_block(
                 await block.finish()
     except BaseException as error:
         block.is_closed = True
-        await asyncio.wait([block.abort()], timeout=_ABORT_S)
+        reason = block.abort_reason(error)
+        await asyncio.wait([block.abort(reason)], timeout=_ABORT_S)
         if isinstance(error, TimeoutError) and timeout.expired():
             raise Aborted(block.id, f"it was open for longer than {timeout_s:g} s{OUTAGE}") from error
         if isinstance(error, RpcError):
@@ -212,11 +246,10 @@ def _aborted(id: str, error: BaseException) -> Aborted:
     """Return the error for a failed block. It may reach outside callers, so internal details are only logged."""
     cause = describe(error)
     if isinstance(error, RpcError):
-        # These messages may contain the addresses of internal servers.
-        if error.names_nodes or error.origin is Origin.CONNECTION or "://" in cause:
-            cause = f"{error.code.name}: a downstream call failed; see the server's log for details"
+        if may_name_servers(error):
+            cause = f"{error.code.name}: {DOWNSTREAM_FAILED}"
     elif not isinstance(error, ServiceError):
-        cause = f"{type(error).__name__}; see the server's log for details"
+        cause = f"{type(error).__name__}; {SEE_LOG}"
     if cause != describe(error):
         counting_repeats(_logger, None, error).warning("%r was aborted: %s", id, describe(error))
     if _is_outage(error):
@@ -270,6 +303,19 @@ async def _wait_for_writes(active: ActiveTransactions, aborted: State) -> None:
     except RpcError as error:
         if error.code is not Code.NOT_FOUND:  # that means that another caller is starting the next attempt
             raise _aborted(aborted.gid, error) from error
+
+
+@contextlib.contextmanager
+def _reporting_outage(id: str) -> Iterator[None]:
+    """Report a database error as UNAVAILABLE. `Aborted` would be wrong, because the ID may have committed earlier."""
+    try:
+        yield
+    except (Aborted, AlreadyStarted, ValueError):  # ValueError means that the ID or its record is unusable
+        raise
+    except Exception as error:
+        counting_repeats(_logger, None, error).error("%r cannot be started: %s", id, describe(error))
+        problem = f"the transaction {id!r} cannot be started, because its database is unavailable"
+        raise RpcError(Code.UNAVAILABLE, problem) from error
 
 
 @contextlib.contextmanager

@@ -151,4 +151,12 @@ def callers_transaction() -> str | bytes | None:
     except LookupError:
         return None
     # A background task inherits the call that started it, but leaves the transaction once that call has ended.
-    return None if call.is_over else call.metadata.get(TRANSACTION_KEY)
+    return None if call.is_over else transaction_in(call.metadata)
+
+
+def transaction_in(metadata: Metadata) -> str | bytes | None:
+    """Return the transaction ID in a call's metadata, or None."""
+    # `grpc/client/headers.py` uses this key for an ID that a text header cannot hold.
+    if isinstance(binary := metadata.get(f"{TRANSACTION_KEY}-bin"), bytes):
+        return metadata.get(TRANSACTION_KEY, binary.decode(errors="replace"))
+    return metadata.get(TRANSACTION_KEY)

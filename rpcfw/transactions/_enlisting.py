@@ -279,7 +279,7 @@ class Enlisting:
                 # This call is not logged. The ID lets its server reject work that an abort would not undo, such as a
                 # nested saga (see `callers_transaction`).
                 id = block.id if block is not None and not block.is_closed else callers_transaction()
-                call = call if id is None else call.with_metadata({TRANSACTION_KEY: id})
+                call = call if id is None else call.with_metadata({TRANSACTION_KEY: _escaped(id)})
                 called = delivery_calls.get()
                 return await (handler(call) if called is None else _deliver(call, handler, called))
             if block is None or block.is_closed or block.application is not self._application:
@@ -287,7 +287,7 @@ class Enlisting:
                     f"{path} must be called inside `async with transactions.saga()`, and not by another step"
                 )
                 raise RpcError(Code.FAILED_PRECONDITION, problem, executed=False)
-            with block.part():
+            with block.part(path):
                 block.avoid_pool_deadlock()
                 step_call = _StepCall(block, path, step.kind)
                 key = f"{step.kind} {step_call.event.branch}"
@@ -434,6 +434,16 @@ async def _recorded(send: Handler, call: Call, outcomes: list[Any]) -> Any:
         outcomes.append(error)
         raise
     return reply
+
+
+def _escaped(id: str | bytes) -> str | bytes:
+    """Return an ID in a form that fits a gRPC text header, which is the only one that release 0.5.0 reads.
+
+    This is for methods other than steps, whose servers only use the ID in error messages.
+    """
+    if isinstance(id, bytes):
+        return id
+    return id.encode("ascii", "backslashreplace").decode().lstrip()
 
 
 def _is_unsent(error: RpcError) -> bool:

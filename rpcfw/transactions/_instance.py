@@ -12,6 +12,7 @@ import functools
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from rpcfw._core.text.logs import get_logger
+from rpcfw.transactions._aborts import ORPHANED, Abort
 from rpcfw.transactions._block import Scheme
 from rpcfw.transactions._enlisting import Destination
 from rpcfw.transactions._log import Pools, SqlLog
@@ -20,7 +21,7 @@ from rpcfw.transactions._relay import Relay
 from rpcfw.transactions._store import Reserved, Store, describe, end_stalled, fetch, now_ms
 from rpcfw.transactions.coordinator.active import ActiveTransactions, Superseded
 from rpcfw.transactions.coordinator.delivery import deliver
-from rpcfw.transactions.coordinator.machine import Decide, Message
+from rpcfw.transactions.coordinator.machine import Message
 
 _logger = get_logger("rpcfw.transactions")
 _FIRST_TIMEOUT_S = 30.0
@@ -192,7 +193,7 @@ class Instance:
                 # Reload after an error too, because the adoption may have committed without a reply.
                 active.reload()
             for id in adopted:  # the block of an open transaction can no longer commit it
-                active.post(id, Decide(commit=False))
+                active.post(id, Abort(commit=False, reason=ORPHANED))
         requests = [] if active.has_stopped else await log.take_requests()
         for id, event in requests:
             await active.post(id, event)

@@ -9,12 +9,14 @@ from __future__ import annotations
 import dataclasses
 import functools
 import hashlib
+import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw.transactions._aborts import AbortReason
 from rpcfw.transactions._store import (
     FORMAT,
     Connection,
@@ -44,6 +46,8 @@ class SagaState(State, frozen=True):
     """The stored state of a saga. `attempt` counts how often its ID has been started."""
 
     attempt: int = 1
+    # Release 0.5.0 ignores this field, and drops it if it adopts the saga. No decision may depend on it.
+    abort_reason: AbortReason | None = None
 
     @property
     def is_stuck(self) -> bool:
@@ -64,6 +68,7 @@ class Status:
         started_at: A Unix timestamp.
         steps: The steps in call order.
         attempt: How often the ID has been started. The other attributes describe the latest attempt.
+        abort_reason: Why it aborted. None if it has not, or if rpcfw 0.5.0 or earlier wrote its record last.
     """
 
     id: str
@@ -75,6 +80,7 @@ class Status:
     started_at: float
     steps: tuple[Branch, ...]
     attempt: int = 1
+    abort_reason: AbortReason | None = None
 
 
 async def statuses(store: Store | Reserved, condition: str, **values: Any) -> list[Status]:
@@ -85,7 +91,7 @@ async def statuses(store: Store | Reserved, condition: str, **values: Any) -> li
     for version, text, application, error, started_at in await fetch(store, query, **values):
         state = _decode(version, text)
         facts = state.outcome, state.is_over, state.is_stuck, error, started_at / 1000, state.branches
-        found.append(Status(state.gid, application, *facts, state.attempt))
+        found.append(Status(state.gid, application, *facts, state.attempt, state.abort_reason))
     return found
 
 
@@ -333,11 +339,19 @@ class SqlLog:
             "id": state.gid,
             **self._identity,
             "format": FORMAT,
-            "state": msgspec.json.encode(state).decode(),
+            "state": _encode(state),
             "error": "; ".join(f"{step.method}: {step.trouble}" for step in state.branches if step.trouble),
             "started_at": now_ms(),
             "delete_at": now_ms(self._keep_s) if state.is_over else None,
         }
+
+
+def _encode(state: State) -> str:
+    text = msgspec.json.encode(state).decode()
+    if text.isascii():
+        return text
+    # The database's encoding may lack a character of an error message, which would fail the write of a whole batch.
+    return json.dumps(json.loads(text), ensure_ascii=True, separators=(",", ":"))
 
 
 def _decode(version: int, text: str) -> SagaState:

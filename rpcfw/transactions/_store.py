@@ -295,5 +295,10 @@ def check_format(version: int) -> None:
 
 def describe(error: BaseException) -> str:
     """Return a short, printable description of an error."""
-    text = " ".join(f"{type(error).__name__}: {error}".split())[:1000]
+    return printable(f"{type(error).__name__}: {error}")
+
+
+def printable(text: str) -> str:
+    """Return a text as one line of at most 1,000 printable characters."""
+    text = " ".join(text.split())[:1000]
     return "".join(character if character.isprintable() else "?" for character in text)

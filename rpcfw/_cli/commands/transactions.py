@@ -82,6 +82,9 @@ def show(id: Id, database: Database, application: Application = None, as_json: J
                 state = "finished"
             rows.append([step.method, state, step.trouble])
         _show(as_json, status, ["Name", "State", "Error"], rows)
+        if not as_json and (reason := status.abort_reason):
+            place = f" at {reason.step}" if reason.step else ""
+            put(f"\nAborted{place}: {reason.code}: {reason.message}")
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)

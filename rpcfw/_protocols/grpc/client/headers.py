@@ -15,6 +15,8 @@ from rpcfw.errors import Code, RpcError
 
 _HEADER_OF: Final = {key: header for header, key in RESERVED_METADATA.items()}
 """The header for each reserved metadata key, such as ``idempotency-key`` for `KEY`."""
+_SAGA_ID: Final = "saga-id"
+"""The key of a saga's ID, which can be any printable text. `transactions/_context.py` also reads its binary header."""
 _NAME: Final = re.compile(r"[0-9a-z_.-]+")
 # The headers that belong to HTTP or gRPC. Callers can neither send them as metadata nor read them from a reply.
 _TRANSPORT: Final = frozenset(
@@ -34,6 +36,8 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
         name = _HEADER_OF.get(key, key)
         if name[0] == ":":
             continue  # this entry only has a meaning in the native protocol
+        if name == _SAGA_ID and isinstance(value, str) and (not value.isascii() or value != value.strip()):
+            name += "-bin"
         if name.endswith("-bin"):
             value = encode_base64(value if isinstance(value, bytes) else value.encode())
         elif isinstance(value, bytes) and name != key:
