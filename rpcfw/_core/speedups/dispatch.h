@@ -400,6 +400,7 @@ static int served_decode(Served *self, const char *at, Py_ssize_t size) {
     Py_XDECREF(body);
     self->size = size;
     if (self->arguments != NULL) return 0;
+    Py_CLEAR(self->front->recognized); /* this failure does not reach `served_conclude` */
     return PyErr_ExceptionMatches(PyExc_Exception) ? INVALID : -1;
 }
 
