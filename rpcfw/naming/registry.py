@@ -284,6 +284,8 @@ class NamingRegistry:
                 others_until = min(others_until, now + _WAIT_FOR_OTHERS_S)
                 if not more_may_come or now >= min(others_until, ends_at):
                     return
+            else:
+                others_until = math.inf  # a registry that had accepted the entry may have disconnected
             is_rejected_by_all = bool(refusals) and not more_may_come
             if now >= ends_at or is_rejected_by_all or self._hub.closed:
                 raise RpcError(Code.UNAVAILABLE, self._why_not_accepted(entry, refusals), executed=False)

@@ -173,7 +173,7 @@ class LeaseTable:
         ]
 
     def renew(self, now: float, lease_id: str, number: int) -> list[Refusal] | None:
-        """Renew a lease, and return an error for each of its name bindings that has been replaced or removed.
+        """Renew a lease, and return an error for each name that it has lost and each registration that no longer fits.
 
         Returns None if the lease ID or sequence number is unknown.
         """
@@ -182,12 +182,14 @@ class LeaseTable:
             return None
         self._leases[lease_id] = self._leases.pop(lease_id)  # move it to the end of the expiry order
         lease.ends_at = now + self._lease_s
-        for key, (text, registration) in lease.declared.items():
+        refused = lease.refusals()
+        for key, (_, registration) in lease.declared.items():
             of_service = self._by_service.get(registration.service)
             # If another process replaced this registration and has since removed it, restore this lease's version.
-            if of_service is None or key not in of_service.entries:
-                self._put(now, lease, text, registration)
-        return lease.refusals()
+            is_missing = of_service is None or key not in of_service.entries
+            if is_missing and (refusal := self._reinstate(now, lease, key)) is not None:
+                refused.append(refusal)
+        return refused
 
     def unbind(self, name: str) -> bool:
         """Remove a name binding. Returns False if the name was not bound."""
@@ -272,6 +274,10 @@ class LeaseTable:
         self._put(now, lease, text, registration)
         return None
 
+    def _reinstate(self, now: float, lease: Lease, key: str) -> Refusal | None:
+        """List one of a lease's registrations again, or return an error if its service is full."""
+        return self._declare(now, lease, key, lease.declared[key])
+
     def _exceeded_limit(
         self,
         lease: Lease,
@@ -288,7 +294,7 @@ class LeaseTable:
         if is_new and self._declared_of[lease.client] >= share:
             return f"{lease.client} has reached the per-client limit of {share:,} registrations"
         if of_service is None:
-            return ""
+            of_service = ServiceEntries()
         if entry is None and len(of_service.entries) >= bounds.max_per_service:
             return (
                 f"the service has reached the limit of {bounds.max_per_service:,} registrations; "

@@ -114,10 +114,12 @@ class Leader(RegistryLeader):
         refused: list[Refusal] | None = self._machine.table.taken_from(lease, number)
         if refused is None:
             return None
-        if lease not in self._expiring and self._machine.table.has_all_registrations(lease):
+        if not self._machine.table.has_all_registrations(lease):
+            return None  # the client then registers again, which checks the limits
+        if lease not in self._expiring:
             self._extend_lease(lease)
         else:
-            # Only a log command can restore a missing registration, or be ordered after a pending `Expire`.
+            # Only a log command can be ordered after a pending `Expire`.
             refused = await self._propose_once((lease, number), Renew(self._clock.now(), lease, number))
         return Granted(self._lease_s, refused) if refused is not None else None
 

@@ -81,6 +81,13 @@ class ReplicatedTable(LeaseTable):
             if lease_id in self._leases:
                 self._end(lease_id)
 
+    def _reinstate(self, now: float, lease: Lease, key: str) -> None:
+        """List a registration again without checking the limits, because all versions must apply `Renew` alike.
+
+        Only leaders up to rpcfw 0.5.0 restore registrations with that command. See `Leader._renew`.
+        """
+        self._put(now, lease, *lease.declared[key])
+
     def unbind_from(self, name: str, lease_id: str, number: int) -> None:
         """Remove a name binding, but only if its lease ID and `Claim.number` match the given values."""
         if self.holder(name) == (lease_id, number):
