@@ -148,6 +148,8 @@ def test_bad_records_are_logged_once_each_up_to_a_limit(
         ("10.0.0.1", "127.0.0.1", False),
         ("all", "127.0.0.1", False),
         ("all", "::1", False),
+        ("127.0.0.1", "::1", True),
+        ("127.0.0.1", "::2", False),
         ("all", "fd00::2", True),
         ("all", "fe80::1", False),
         ("127.0.0.1", "0.0.0.0", False),

@@ -318,10 +318,11 @@ def credible(interface: str) -> Callable[[Address], bool]:
     on_loopback = interface != ALL and ipaddress.ip_address(interface).is_loopback
 
     def is_credible(address: Address) -> bool:
+        if address.is_loopback:  # first, because ::1 is also in a reserved range
+            return on_loopback
         if address.is_unspecified or address.is_multicast or address.is_reserved:
             return False
-        if address.version == 6 and address.is_link_local:
-            return False  # unusable without a scope ID
-        return on_loopback or not address.is_loopback
+        needs_scope_id = address.version == 6 and address.is_link_local
+        return not needs_scope_id
 
     return is_credible
