@@ -87,6 +87,8 @@ async def detect_protocol(endpoint: Endpoint) -> str:
         # an HTTPS server may also answer plain HTTP
         tls_reply, postgres, grpc_url = await asyncio.gather(*probes[1:])
         if tls_reply is not None and _RPCFW in tls_reply:
+            if endpoint.scheme == "unix":
+                return "the server requires TLS, which unix:// does not support; give it a TCP port, and use tls://"
             return "" if has_tls else f"the server requires TLS; use {_with_scheme('tls', endpoint)}"
         return _Replies(plain_reply, tls_reply, postgres, grpc_url).diagnosis(endpoint)
     finally:

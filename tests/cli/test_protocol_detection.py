@@ -222,3 +222,17 @@ async def test_a_silent_server_is_reported_soon_and_waited_for(
 class Shop:
     async def get(self) -> int:
         return 1
+
+
+async def test_tls_on_a_unix_socket_is_reported_with_a_valid_scheme(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def behind_proxy(
+        endpoint: rpcfw.Endpoint, request: bytes, *, tls: bool = False, **_: object
+    ) -> bytes:
+        return protocol_detection._RPCFW if tls else b""
+
+    monkeypatch.setattr(protocol_detection, "_probe", behind_proxy)
+    problem = await detect_protocol(rpcfw.Endpoint.parse("unix:///missing/proxy.sock"))
+    assert (
+        problem
+        == "the server requires TLS, which unix:// does not support; give it a TCP port, and use tls://"
+    )
