@@ -13,7 +13,6 @@ import typer
 from rpcfw._cli.options import DebugOption
 from rpcfw._cli.output import CommandError, Exit, reporting
 from rpcfw._core.server_settings import SETTINGS
-from rpcfw._core.text.addresses import as_url
 
 DEFAULT_REGISTRY_ENDPOINT = "tcp://127.0.0.1:7400"
 """The default listening address of `rpcfw registry`."""
@@ -233,12 +232,12 @@ def registry(  # noqa: PLR0913  # one parameter per option
       rpcfw services --registry rpcfw://10.0.0.5:7400 --watch
     """
     with reporting(debug=debug):
-        from rpcfw._cli.serve.registry import PeerOptions
+        from rpcfw._cli.serve.registry import PeerOptions, endpoint_url
         from rpcfw._cli.serve.registry import run as run_registry
 
         run_registry(
-            [*map(as_url, listen or [DEFAULT_REGISTRY_ENDPOINT])],
+            [*map(endpoint_url, listen or [DEFAULT_REGISTRY_ENDPOINT])],
             lease,
-            PeerOptions(peers, data, as_url(advertise), peer_secret_file),
+            PeerOptions(peers, data, endpoint_url(advertise), peer_secret_file),
             limit or (),
         )

@@ -18,8 +18,10 @@ from rpcfw._cli.serve.hints.server import LOOPBACK
 from rpcfw._cli.serve.log import start_logging
 from rpcfw._cli.serve.run import RunOptions, loop_factory, prepare_process, serve_opened
 from rpcfw._cli.serve.shutdown import Shutdown
+from rpcfw._core.text.addresses import as_url
 from rpcfw._server.lifespan import failed_in
 from rpcfw.naming import RegistryLimits, serve
+from rpcfw.naming.address import endpoints_of
 from rpcfw.naming.interface import DEFAULT_PORT
 
 
@@ -77,6 +79,19 @@ def run(listen: Sequence[str], lease_s: float, options: PeerOptions, limits: Seq
     shutdown.end()
 
 
+def endpoint_url(address: str) -> str:
+    """Convert ``host:port``, or the ``rpcfw://`` URL of one registry, to an endpoint's URL. Raises CommandError."""
+    if not address.startswith("rpcfw://"):
+        return as_url(address)
+    try:
+        endpoints, name, _ = endpoints_of(address)
+    except ValueError as error:
+        raise CommandError(str(error), Exit.USAGE) from None
+    if name or len(endpoints) > 1:
+        raise CommandError(f"{address}: expected only this registry's own host and port", Exit.USAGE)
+    return str(endpoints[0])
+
+
 def _bounds(limits: Sequence[str]) -> RegistryLimits:
     """Parse the values of ``--limit``. Raises CommandError if one is invalid."""
     values = dataclasses.asdict(RegistryLimits())
@@ -131,7 +146,7 @@ def _peers(options: PeerOptions) -> list[str]:
 def _url(text: str) -> str:
     """Expand a peer's address to a full URL. For example, ``10.0.0.5`` becomes ``tcp://10.0.0.5:7400``."""
     if "://" in text:
-        return text
+        return endpoint_url(text)
     without_ipv6_host = text.rpartition("]")[2] if "[" in text else text
     has_port = ":" in without_ipv6_host
     return f"tcp://{text}" if has_port else f"tcp://{text}:{DEFAULT_PORT}"
