@@ -17,6 +17,7 @@ from typing import Annotated, Any, NamedTuple, get_type_hints
 
 from pydantic import AliasChoices, AliasPath, RootModel, SecretBytes
 from pydantic.fields import FieldInfo
+from pydantic_core import PydanticUndefined
 
 from rpcfw._core.hints import UnresolvedAnnotation, aliased, alternatives_of, arguments_of, class_of, is_alias
 from rpcfw._core.text.logs import get_logger
@@ -65,6 +66,14 @@ def names_of(name: str, field: FieldInfo) -> list[str]:
     plain = [choice for choice in choices if isinstance(choice, str)]
     # A field that only has `AliasPath` aliases has no key of its own.
     return [*plain, name] if plain else []
+
+
+def paths_of(field: FieldInfo) -> list[AliasPath]:
+    """Return the aliases that read a field from inside a table or a list."""
+    alias = field.validation_alias
+    if isinstance(alias, AliasChoices):
+        return [choice for choice in alias.choices if isinstance(choice, AliasPath)]
+    return [alias] if isinstance(alias, AliasPath) else []
 
 
 def is_secret(name: object, field: FieldInfo | None = None) -> bool:
@@ -146,12 +155,11 @@ class _ModelKeys:
         self._model = model
         self._exact: dict[str, _KnownKey] = {}
         for name, field in model.__pydantic_fields__.items():
-            for alias in getattr(field.validation_alias, "choices", [field.validation_alias]):
-                if isinstance(alias, AliasPath):
-                    first = str(alias.path[0])
-                    self._exact.setdefault(first, _KnownKey(first, None))
-            names = names_of(name, field)
-            self._exact |= dict.fromkeys(names, _KnownKey(names[0], field))
+            for alias in paths_of(field):
+                first = str(alias.path[0])
+                self._exact.setdefault(first, _KnownKey(first, None))
+            if names := names_of(name, field):
+                self._exact |= dict.fromkeys(names, _KnownKey(names[0], field))
         self._folded = {folded(name): known for name, known in self._exact.items()}
 
         # A validator that receives the raw input may accept keys that the model does not declare.
@@ -298,7 +306,16 @@ class KeyMatcher:
             if name in result:
                 raise ConfigError(self.source, dotted((*key, written)), f"{name} is set twice; remove one")
             result[name] = matched
+        self._record_secrets_at_paths(result, model)
         return result
+
+    def _record_secrets_at_paths(self, table: dict[str, Any], model: Any) -> None:
+        """Record the secrets that a model reads with an `AliasPath`, whose keys may look harmless."""
+        for name, field in model.__pydantic_fields__.items():
+            for alias in paths_of(field):
+                value = alias.search_dict_for_path(table)
+                if value is not PydanticUndefined and is_secret(name, field):
+                    self.secrets.update(str(leaf) for _, leaf in leaves(value))
 
     def _keeps_unknown(self, keys: _ModelKeys, parent: Key, written: str, value: object) -> bool:
         """Return whether to pass an unknown key on to the model. Raises ConfigError if the key is forbidden."""
@@ -329,6 +346,8 @@ def types_at(hint: Any, key: Key) -> list[Any]:
             found += types_at(kind.model_fields["root"].annotation, key)
         elif not key or kind is Any:
             found.append(kind)
+        elif at_paths := _types_at_alias_paths(kind, key):
+            found += at_paths
         elif fields := _field_types(kind):
             name = key[0] if key[0] in fields else {folded(each): each for each in fields}.get(folded(key[0]))
             found += types_at(fields[str(name)], key[1:]) if name else []
@@ -338,6 +357,17 @@ def types_at(hint: Any, key: Key) -> list[Any]:
             found += types_at(item_type, key[1:])
         elif origin is dict or (arguments and isinstance(origin, type)):
             found += types_at(arguments[-1] if arguments else Any, key[1:])
+    return found
+
+
+def _types_at_alias_paths(model: Any, key: Key) -> list[Any]:
+    """Return the types at `key` in the fields of a model that have an `AliasPath`."""
+    found: list[Any] = []
+    for field in getattr(model, "__pydantic_fields__", {}).values():
+        for alias in paths_of(field):
+            depth = len(alias.path)
+            if [*key[:depth]] == alias.path:
+                found += types_at(field.annotation, key[depth:])
     return found
 
 

@@ -29,6 +29,7 @@ from rpcfw.config.keys import (
     is_secret,
     leaves,
     names_of,
+    paths_of,
     select,
     types_at,
     unwrapped,
@@ -388,12 +389,7 @@ class ConfigSnapshot(Generic[T]):
     def _masked(self, value: Any, hidden: bool = False) -> Any:
         """Convert a value to JSON types, and mask its secrets. `hidden` means that all of it is secret."""
         if isinstance(value, BaseModel):
-            masked = {}
-            for name, item in value:
-                field = type(value).model_fields.get(name)
-                key = _preferred_key(name, field) if field else name
-                masked[key] = self._masked(item, hidden or is_secret(name, field))
-            return masked
+            return self._masked_model(value, hidden)
         if dataclasses.is_dataclass(value):
             value = {
                 field.name: getattr(value, field.name) for field in dataclasses.fields(value) if field.repr
@@ -405,6 +401,22 @@ class ConfigSnapshot(Generic[T]):
         if isinstance(value, list | tuple | set | frozenset):
             return [self._masked(item, hidden) for item in value]
         return self._masked_scalar(value, hidden)
+
+    def _masked_model(self, model: BaseModel, hidden: bool) -> dict[str, Any]:
+        """Return the masked fields of a model under the keys that set them."""
+        by_key: dict[str, Any] = {}
+        by_path: dict[str, Any] = {}
+        for name, item in model:
+            field = type(model).model_fields.get(name)
+            is_hidden = hidden or is_secret(name, field)
+            if field and not names_of(name, field):
+                path = [*map(str, paths_of(field)[0].path)]
+                masked = self._masked(item, is_hidden or any(map(is_secret, path)))
+                by_path = merged(by_path, _nested_at(path, masked))
+            else:
+                key = _preferred_key(name, field) if field else name
+                by_key[key] = self._masked(item, is_hidden)
+        return merged(by_path, by_key)
 
     def _masked_scalar(self, value: object, hidden: bool) -> object:
         if value is None or isinstance(value, bool):
