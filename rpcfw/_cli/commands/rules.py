@@ -73,10 +73,10 @@ def show(
 ) -> None:
     """List the rules in a source."""
     from rpcfw._cli.rule_check import warn_of_unmatched
-    from rpcfw.config.rules.document import stored_rules, validated
+    from rpcfw.config.rules.document import split_amendments, stored_rules
     from rpcfw.config.rules.editing import Rule
 
-    async def read(opened: Source) -> tuple[dict[str, Any], list[Rule]]:
+    async def read(opened: Source) -> tuple[dict[str, Any], list[Rule], dict[str, Any]]:
         await _warn_of_loss(opened)
         document = await opened.read()
         rules = [Rule(*rule, value) for rule, value in stored_rules(document, opened).items()]
@@ -85,17 +85,20 @@ def show(
             rows = [[rule.target, rule.kind, rule.key or "", to_json(rule.value)] for rule in rules]
             put_table(["Target", "Rule", "For", "Value"], rows)
         _warn_of_ignored_tables(document, opened.name)
-        validated(document, opened)
-        return document, rules
+        complete, amendments = split_amendments(document, opened)
+        for amendment in amendments:
+            name = " ".join(filter(None, amendment))
+            say(f"warning: {name} is incomplete, so it only applies if another source has the rest of it")
+        return document, rules, complete
 
     with reporting(as_json=as_json):
-        document, rules = _with_source(source, timeout, read)
+        document, rules, complete = _with_source(source, timeout, read)
         if as_json:
             put(to_json([rule._asdict() for rule in rules]))
         elif not rules:
             put("no rules")
-        if rules:
-            warn_of_unmatched(document, servers)
+        if complete:
+            warn_of_unmatched(document, servers, complete)
 
 
 @app.command("set", cls=Command, epilog=EXIT_CODES_SHORT)

@@ -11,11 +11,16 @@ from rpcfw.config.keys import folded, leaves, select
 from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.rules.model import Rules, TargetRules
 from rpcfw.config.snapshot import ConfigSnapshot
-from rpcfw.config.source import ConfigError, Source
+from rpcfw.config.source import ConfigError, Source, merged
 
 KEYED = ("weight", "disabled", "route")
 """The kinds of rule that have a key: an instance's address, or a route's name."""
-
+_COMPLETE: dict[str, dict[str, object]] = {
+    "canary": {"percent": 0, "version": "1"},
+    "route": {"version": "1"},
+    "rate_limit": {"rate_per_s": 1},
+}
+"""A valid value for each kind of rule that has fields. It represents the earlier rule that an amendment changes."""
 
 MISPLACED = "rpcfw.services: unknown table; did you mean rpcfw.rules.services?"
 UNPREFIXED = "rules: not read as traffic rules; did you mean rpcfw.rules.services?"
@@ -82,8 +87,7 @@ def stored_rules(document: dict[str, Any], source: Source, target: str = "") -> 
 
 def normalized(rule: RuleKey, value: Any, source: Source) -> dict[RuleKey, Any]:
     """Return one rule as `list_rules` shows it. Raises ConfigError if it is invalid."""
-    target, kind, key = rule
-    services = {target: {kind: value if key is None else {key: value}}}
+    services = _services_table(rule, value)
     rules = validated({"rpcfw": {"rules": {"services": services}}}, source)
     return by_key(rules.model_dump(exclude_defaults=True)["services"])
 
@@ -103,3 +107,30 @@ def by_key(services: dict[str, Any]) -> dict[RuleKey, Any]:
 def validated(document: dict[str, Any], source: Source) -> Rules:
     """Return the rules of a document. Raises ConfigError if any is invalid."""
     return ConfigSnapshot(Rules, "rpcfw.rules", [(source.name, document)], {}).value
+
+
+def split_amendments(document: dict[str, Any], source: Source) -> tuple[dict[str, Any], list[RuleKey]]:
+    """Return a `services` table with a document's complete rules, and the rules that only amend an earlier source.
+
+    Raises ConfigError if the document has an error that no earlier source could correct.
+    """
+    complete: dict[str, Any] = {}
+    earlier: dict[str, Any] = {}
+    amendments: list[RuleKey] = []
+    for rule, value in stored_rules(document, source).items():
+        _, kind, _ = rule
+        try:
+            normalized(rule, value, source)
+            complete = merged(complete, _services_table(rule, value))
+        except ConfigError:
+            if kind in _COMPLETE:
+                amendments.append(rule)
+                earlier = merged(earlier, _services_table(rule, _COMPLETE[kind]))
+    layers = [(source.name, {"rpcfw": {"rules": {"services": earlier}}}), (source.name, document)]
+    ConfigSnapshot(Rules, "rpcfw.rules", layers, {})  # raises the remaining errors
+    return complete, amendments
+
+
+def _services_table(rule: RuleKey, value: object) -> dict[str, Any]:
+    target, kind, key = rule
+    return {target: {kind: value if key is None else {key: value}}}

@@ -187,3 +187,21 @@ def test_a_silent_registry_only_causes_a_warning(path, scheme, monkeypatch):
         )
     assert (result.exit_code, result.stdout) == (0, "set retries of shop.Orders\n")
     assert "cannot check the rules" in result.stderr
+
+
+@pytest.mark.parametrize("rule", ["canary.percent = 5", "rate_limit.burst = 5", "route.beta.force = true"])
+def test_show_accepts_a_rule_that_amends_another_source(path, rule):
+    path.write_text(f'[rpcfw.rules.services."shop.Orders"]\nretries = 1\n{rule}')
+    (servers := path.with_name("servers.toml")).write_text("")
+    shown = rules("show", path, f"--json --registry file://{servers}")
+    assert shown.exit_code == 0, shown.output
+    assert len(json.loads(shown.stdout)) == 2
+    assert shown.stderr.count("is incomplete") == 1
+
+
+@pytest.mark.parametrize(
+    "rule", ["canary.percent = 500", "canary.precent = 5", "canary.percent = 5\nretries = -1"]
+)
+def test_an_amendment_does_not_hide_an_error(path, rule):
+    path.write_text(f'[rpcfw.rules.services."shop.Orders"]\n{rule}')
+    assert rules("show", path).exit_code == 2
