@@ -23,6 +23,7 @@ from rpcfw._cli.values import parse_json
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.addresses import as_url
 from rpcfw.config.rules.document import validated
+from rpcfw.config.rules.editing import list_rules
 from rpcfw.config.rules.matching import RuleKey, selects
 from rpcfw.config.rules.model import Rules
 from rpcfw.config.source import ConfigError
@@ -103,7 +104,7 @@ class Console:
         return [{"source": name, **msgspec.structs.asdict(change)} for name, change in changes]
 
     async def preview(self, target: str, kind: str, key: str | None, value: str) -> dict[str, Any]:
-        """Validate a rule without saving it, and return the instances that it selects and a warning."""
+        """Validate a rule without saving it, and return its stored form, the selected instances and a warning."""
         with _rejecting_input():
             # This method requires no token, so it limits the input that it parses.
             if len(target) + len(kind) + len(key or "") > _MAX_NAME_CHARS or len(value) > _MAX_SHOWN_CHARS:
@@ -125,6 +126,7 @@ class Console:
         )
         return {
             "rule": self._rules.spelled(target, kind, key),
+            "value": next((to_json(rule.value) for rule in list_rules(rules)), "null"),
             "selected": [address for address in found if not addresses or address in addresses],
             "total": len(listed),
             "warning": "; ".join(

@@ -1,6 +1,6 @@
 // The traffic rules, their history, and the form that sets one.
 
-import { lockReason, refreshing } from "./api.js";
+import { lockReason, refreshing, request } from "./api.js";
 import { badge, empty, field, h, patch, table } from "./dom.js";
 import {
   action,
@@ -198,8 +198,10 @@ export function rulesPanel(service) {
     try {
       const rule = chosen();
       const value = entered();
-      const warning = await edit(rule, value, replaced);
-      if (nameOf(rule) === nameOf(chosen())) replaced = { value };
+      // The next edit must expect the stored value, which has lowercase metadata names and full URLs.
+      const previewing = request("preview", { ...rule, value }).catch(() => ({ value }));
+      const [warning, stored] = await Promise.all([edit(rule, value, replaced), previewing]);
+      if (nameOf(rule) === nameOf(chosen())) replaced = { value: stored.value };
       patch(status, h(warning ? "span.warn" : "span.good", {}, warning ? `Saved, but ${warning}` : "Saved"));
       update(state);
     } catch (error) {
