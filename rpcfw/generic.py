@@ -1,8 +1,8 @@
 """Call a service without its interface class, using the schema that the server provides.
 
-Use this in command-line tools, consoles and proxies. The client only checks method and argument names, and the server
-validates the values. Results are returned as built-in types (dict, list, str, bytes and numbers), not as message
-classes.
+Use this in command-line tools, consoles and proxies. The client checks method and argument names and warns about
+unknown fields, and the server validates the values. Results are returned as built-in types (dict, list, str, bytes and
+numbers), not as message classes.
 
 Values of untagged unions are returned without the names of their members. In an argument, pydantic selects the member,
 unless you pass ``{"$member": NAME, "$value": VALUE}``.
@@ -26,8 +26,10 @@ from rpcfw._core.idempotency_keys import KEY, REPLICATED
 from rpcfw._core.interface import REQUIRED, CallKind, Marker, MethodSpec, Parameter, Schema, ServiceSpec
 from rpcfw._core.interface.fingerprint import Fingerprint, Fingerprints
 from rpcfw._core.interface.unions import names_in, schemas_in
+from rpcfw._core.interface.unknown_fields import unknown_fields
 from rpcfw._core.metadata import Metadata
 from rpcfw._core.reflection import Reflection, ServiceInfo
+from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.method_names import declared_name
 from rpcfw._core.tree.unions import without_names
 from rpcfw._imports import _keeper
@@ -49,6 +51,8 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 _Fields = tuple[tuple[str, bool], ...]
 """Names of an error's fields, and whether each is required."""
+_warned: set[tuple[str, str]] = set()
+"""The method and class of each unknown field that has been logged."""
 
 
 async def services_of(client: Caller, *, metadata: Metadata | None = None) -> list[ServiceInfo]:
@@ -155,7 +159,7 @@ class GenericStub(Stub):
         spec = self.method(method)
         if spec.kind.streams_out:
             raise TypeError(f"{spec.path} returns a stream; use `.stream({method!r}, ...)` instead")
-        reply: Awaitable[Any] = self._call(spec, bind_arguments(spec, (), arguments))
+        reply: Awaitable[Any] = self._call(spec, self._bind(spec, arguments))
         remover = _name_remover(spec)
         return reply if remover is None else remover.result(reply)
 
@@ -169,11 +173,16 @@ class GenericStub(Stub):
         spec = self.method(method)
         if not spec.kind.streams_out:
             raise TypeError(f"{spec.path} returns a single value; use `.call({method!r}, ...)` instead")
-        bound = bind_arguments(spec, (), arguments)
+        bound = self._bind(spec, arguments)
         remover = _name_remover(spec)
         if remover is None:
             return self._stream(spec, bound)
         return ReplyStream(spec.path, lambda: remover.stream(self._call(spec, bound)))
+
+    def _bind(self, method: MethodSpec, arguments: dict[str, Any]) -> tuple[Any, ...]:
+        if "protobuf" not in self.spec.schema:  # the protobuf codec rejects unknown fields itself
+            _warn_of_unknown_fields(method, arguments)
+        return bind_arguments(method, (), arguments)
 
     def method(self, name: str) -> MethodSpec:
         """Look up a method by its wire name, its gRPC name or its full name.
@@ -191,6 +200,31 @@ class GenericStub(Stub):
             raise RpcError(Code.UNIMPLEMENTED, message, executed=False)
         _check_callable(found)
         return found
+
+
+def _warn_of_unknown_fields(method: MethodSpec, arguments: Mapping[str, object]) -> None:
+    """Log probable typos. They are not errors, because a caller may send a new field to an older server."""
+    for name, schema in _parameters_with_classes(method):
+        for key, owner, known in unknown_fields(arguments.get(name), schema, method.definitions):
+            if (method.path, owner) in _warned:
+                continue
+            _warned.add((method.path, owner))
+            get_logger("rpcfw.generic").warning(
+                "%s: %s has no field %.100r, so the server may ignore it; remove it, or use one of: %s",
+                method.path,
+                owner,
+                key,
+                ", ".join(known),
+            )
+
+
+@functools.lru_cache(maxsize=1024)
+def _parameters_with_classes(method: MethodSpec) -> list[tuple[str, Schema]]:
+    return [
+        (each["name"], each["type"])
+        for each in method.schema["parameters"]
+        if any(part["kind"] == "ref" for part in schemas_in([each["type"]], method.definitions))
+    ]
 
 
 @dataclasses.dataclass(frozen=True)
