@@ -22,6 +22,9 @@ class Forking:
     attempts are cancelled on their servers. If all attempts fail, a declared error takes precedence over an `RpcError`.
     Streaming calls, broadcast calls and calls pinned to a node are not affected.
 
+    A later attempt's declared error can come with the first attempt's reply metadata, so put the data that the caller
+    needs in the error's fields.
+
     Args:
         forks: The number of parallel attempts. Must be at least 2.
         only_idempotent: Set to `False` to also duplicate calls to methods that are not idempotent.

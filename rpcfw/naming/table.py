@@ -3,6 +3,8 @@
 This is a state machine without I/O. The caller passes in the time, and changes are reported through a callback. It
 enforces the global and per-client limits. A registration belongs to the last process that registered it, as in etcd and
 Redis. A name belongs to the process that bound it first.
+
+If a delayed request arrives after a newer one, its lease can expire up to one lease period late.
 """
 
 from __future__ import annotations

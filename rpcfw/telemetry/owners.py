@@ -57,6 +57,8 @@ class Owners:
         ]
 
     def _of_clients(self, clients: list[Client]) -> Iterator[Measurement]:
+        # A client's counts can rarely be lost if it is garbage-collected just as metrics are read or another client is
+        # created. Long-lived clients avoid that.
         events = Counter(self._retired_events)
         for _, counts in self._clients:
             _add(events, counts)

@@ -101,6 +101,9 @@ def check_list_append(history: Iterable[Operation], *, strict: bool = False) -> 
     `read []` are single-step transactions on the operation's own key. A transaction with an unknown outcome counts as
     committed if another one read its writes.
 
+    End each history with a read of every key. If a key has more than 64 appends that no read has observed, the check
+    can miss an anomaly such as write skew.
+
     Args:
         history: the operations to check.
         strict: check strict serializability, where the order must also be consistent with real time.
