@@ -15,8 +15,10 @@ import functools
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, cast
 
+from rpcfw._core.codec.common.errors import PlacedError
 from rpcfw._core.codec.common.marks import with_marks
 from rpcfw._core.hints.shape import class_kind_of
+from rpcfw._core.tree import Entries, Node, Union, node_of
 from rpcfw._core.tree.classes import is_secret_class, mask_of
 
 _Column = tuple[list[str], list[str]]
@@ -42,26 +44,33 @@ def lost_secret() -> object:
     return SecretStr("unknown")
 
 
-def restore(original: Any, dumped: object, marks: bool = True) -> object:
-    """Return pydantic's output with the real secrets in place of their masks, and with marks on unset fields."""
+def restore(original: Any, dumped: object, marks: bool = True, owner: type = object) -> object:
+    """Return pydantic's output with the real secrets in place of their masks, and with marks on unset fields.
+
+    `owner` is the innermost pydantic class around the value.
+    """
     cls: type = type(original)
     if isinstance(dumped, str) and _is_secret(original) and dumped == mask_of(original):
         return original
     if getattr(cls, "__pydantic_root_model__", False):
-        return restore(original.root, dumped)
+        return restore(original.root, dumped, owner=cls)
     if hasattr(dumped, "__next__"):  # pydantic serializes the items of an `Iterable` on demand
         dumped = list(cast("Iterator[object]", dumped))
     # `class_kind_of` excludes named tuples.
     if isinstance(dumped, list | tuple) and not class_kind_of(type(dumped)):
-        return _restore_items([*original] if isinstance(original, Collection) else [], dumped)
+        return _restore_items([*original] if isinstance(original, Collection) else [], dumped, owner)
     if not isinstance(dumped, dict):
         return dumped
     if isinstance(original, Mapping):
-        return _restore_entries(original, dumped)
+        return _restore_entries(original, dumped, owner)
     is_model = class_kind_of(cls) == "model"
     if not is_model and not dataclasses.is_dataclass(cls):
         return dumped
-    fields = {name: restore(getattr(original, str(name), None), part) for name, part in dumped.items()}
+    if is_model or hasattr(cls, "__pydantic_serializer__"):
+        owner = cls
+    fields = {
+        name: restore(getattr(original, str(name), None), part, owner=owner) for name, part in dumped.items()
+    }
     return with_marks(original, fields) if marks and is_model else fields
 
 
@@ -69,31 +78,55 @@ def _is_secret(value: object) -> bool:
     return hasattr(type(value), "get_secret_value") and is_secret_class(type(value))
 
 
-def _restore_items(originals: list[object], dumped: Sequence[object]) -> list[object]:
+def _restore_items(originals: list[object], dumped: Sequence[object], owner: type) -> list[object]:
     sources = sources_of(originals, dumped)
     if len(sources) == len(dumped):
-        return list(map(restore, sources, dumped))
+        return [restore(source, part, owner=owner) for source, part in zip(sources, dumped, strict=True)]
     # A serializer has changed the length of the list, so it is unknown which secret each mask replaces.
     # The mask of an empty secret is "", which hides nothing and would match any empty string.
     masks = {mask_of(each) for each in sources if _is_secret(each)} - {""}
     return [lost_secret() if type(item) is str and item in masks else item for item in dumped]
 
 
-def _restore_entries(original: Mapping[object, object], dumped: dict[object, object]) -> object:
+def _restore_entries(original: Mapping[object, object], dumped: dict[object, object], owner: type) -> object:
     if original and _is_secret(next(iter(original))):  # masked keys are all equal, so entries were lost
         return dict(original)
+    if len(dumped) < len(original):
+        texts = {_text_of_key(key, owner) for key in original.keys() - dumped.keys()} - {""}
+        if texts & original.keys() & dumped.keys() and _has_union_keys(owner):
+            raise PlacedError(
+                "two keys of a dict have the same text, so one would be lost; use keys of one type"
+            )
     if dumped.keys() <= original.keys():
-        return {key: restore(original[key], part) for key, part in dumped.items()}
+        return {key: restore(original[key], part, owner=owner) for key, part in dumped.items()}
     if len(original) == len(dumped):  # the keys were converted to text
-        keys = map(_restore_key, original, dumped)
-        return dict(zip(keys, map(restore, original.values(), dumped.values()), strict=True))
+        return {
+            _restore_key(key, text, owner): restore(source, part, owner=owner)
+            for (key, source), (text, part) in zip(original.items(), dumped.items(), strict=True)
+        }
     return dumped
 
 
-def _restore_key(original: object, text: object) -> object:
-    """Undo the conversion of a numeric or boolean key to text in pydantic's JSON mode. Other keys remain `text`."""
-    number = getattr(original, "value", original)
-    return number if type(number) in (bool, int, float) and str(number).lower() == text else text
+def _restore_key(original: object, text: object, owner: type) -> object:
+    """Undo the conversion of a number, a bool or None to text in pydantic's JSON mode. Other keys remain `text`."""
+    key = getattr(original, "value", original)
+    return key if text and _text_of_key(key, owner) == text else text
+
+
+def _text_of_key(key: object, owner: type) -> str:
+    """Return the text that pydantic writes for a key that must be restored, or else an empty string."""
+    # If no key is declared to allow None, the receiver needs the text.
+    if key is None and _has_union_keys(owner):
+        return "None"
+    return str(key).lower() if type(key) in (bool, int, float) else ""
+
+
+def _has_union_keys(cls: type) -> bool:
+    return node_of(cls).holds(_is_keyed_by_union)
+
+
+def _is_keyed_by_union(node: Node) -> bool:
+    return isinstance(node, Entries) and isinstance(node.key, Union)
 
 
 def sources_of(originals: list[object], dumped: Sequence[object]) -> list[object]:

@@ -166,7 +166,7 @@ class InputValidator:
             value = self._validate(original)
         # These unset fields stayed in the input, so pydantic has wrongly recorded them as set.
         unset = self._unset.kept_names
-        # The named members of untagged unions were not pruned, so their unset fields still have marks.
+        # A union member with a name such as `Page[~T]` was not pruned, so its unset fields still have marks.
         forget_unset(value, data, unset | marked_names(pruned) if self._may_keep_marks else unset)
         return value
 

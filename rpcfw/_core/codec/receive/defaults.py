@@ -36,7 +36,7 @@ from rpcfw._core.tree import Model, Node, Record, Union, node_of
 from rpcfw._core.tree.classes import decorators_of
 from rpcfw._core.tree.model_fields import written_fields
 from rpcfw._core.tree.traits import has_encoding, holds_messages, holds_secrets, serializers_of
-from rpcfw._core.tree.unions import named_member
+from rpcfw._core.tree.unions import VALUE_KEY, is_untagged, member_names, named_member
 
 _EMPTY: tuple[object, ...] = (None, "", b"", [], {})
 _Pairs = Iterable[tuple[object, object]]
@@ -317,11 +317,20 @@ class UnsetFieldsAnywhere(Walker):
     def union(self, node: Union) -> Convert:
         """Return the function for a union.
 
-        An untagged union can arrive as a map with a member's name and its value. That map is returned unchanged. The
-        caller in `constraints.py` removes the remaining marks, and passes their `marked_names` to `forget_unset`.
+        An untagged union can arrive as a map with a member's name and its value. If no member has exactly that name,
+        the marks remain. The caller in `constraints.py` removes them, and passes their names to `forget_unset`.
         """
         convert = super().union(node)
-        return lambda data: data if named_member(data) else convert(data)
+        names = member_names(node) if is_untagged(node) else ()
+        by_name = dict(zip(names, map(self.of, node.members), strict=False))
+
+        def convert_member(data: Any) -> object:
+            if (named := named_member(data)) is None:
+                return convert(data)
+            name, content = named
+            return data | {VALUE_KEY: by_name.get(name, same)(content)}
+
+        return convert_member
 
 
 def marked_names(data: object) -> set[str]:

@@ -18,6 +18,7 @@ import dataclasses
 import datetime
 import functools
 from collections.abc import Callable, Iterable
+from types import GenericAlias
 from typing import Any
 
 import msgspec
@@ -371,6 +372,9 @@ class _ModelInput(Walker):
             case Items() if node.cls in (set, frozenset) and not has_constraints(node.item):
                 # The items must be hashable, so they cannot remain data.
                 return self._lenient_converter(node.bare)
+            case Union() if is_untagged(node) and all(map(_is_scalar_other_than_text, node.members)):
+                # Text does not show its member, as in `Decimal | UUID`, so each member tries to parse it.
+                return then(self.inside(node), *(_if_text(self.of(member)) for member in node.members))
             case (
                 Union()
                 | PydanticClass()
@@ -395,6 +399,11 @@ class _ModelInput(Walker):
         return convert
 
     def key(self, node: Node) -> Convert:
+        # A key in JSON is always text, which strict mode only converts if pydantic parses the JSON itself.
+        may_be_number = isinstance(node, Choice) or node.cls in (bool, int, float)
+        if self.is_strict and self.dialect.is_json and may_be_number and not has_input_validator_note(node):
+            validate = _json_validator(node_of(GenericAlias(dict, (node.bare.declared, None))))
+            return _unchanged_on_error(lambda text: next(iter(validate({text: None}))))
         return self.of(node)
 
     def _lenient_converter(self, node: Node) -> Convert:
@@ -548,6 +557,14 @@ def _pydantic_skips(node: Node) -> bool:
     if not isinstance(node, Record) or isinstance(node, PydanticClass):
         return False
     return node.class_kind == "dataclass" and not all(field.init for field in dataclasses.fields(node.cls))
+
+
+def _is_scalar_other_than_text(node: Node) -> bool:
+    return isinstance(node, Scalar) and node.cls not in (str, bytes)
+
+
+def _if_text(convert: Convert) -> Convert:
+    return lambda value: convert(value) if type(value) is str else value
 
 
 def _as_bytes(value: object) -> object:
