@@ -82,11 +82,19 @@ def test_a_number_is_converted_as_a_result_and_in_a_stand_in(send, number, expec
 
 @pytest.mark.parametrize("send", [in_protobuf, in_msgpack, in_json])
 @pytest.mark.parametrize(("number", "expected"), CONVERTED)
-def test_a_number_is_converted_in_a_collection_and_in_an_instance(send, number, expected):
+def test_a_number_is_converted_in_a_collection(send, number, expected):
     cls = type(expected)
     report = report_of(cls)
     assert send(list[cls], [number]) == [expected]
     assert send(dict[str, cls], {"a": number}) == {"a": expected}
+    assert send(tuple[report, cls | None], (report(expected), number)) == (report(expected), expected)
+
+
+@pytest.mark.parametrize("send", [in_protobuf, in_json])
+@pytest.mark.parametrize(("number", "expected"), CONVERTED)
+def test_a_number_is_converted_in_an_instance(send, number, expected):
+    cls = type(expected)
+    report = report_of(cls)
     assert send(report, report(number)) == report(expected)
     assert send(list[report], [report(expected), report(number)]) == [report(expected)] * 2
     assert send(tuple[report, cls | None], (report(number), number)) == (report(expected), expected)
@@ -102,7 +110,23 @@ def test_a_number_is_converted_in_a_collection_and_in_an_instance(send, number, 
 def test_a_number_is_converted_in_each_kind_of_class(send, define):
     fields = {"mean": float, "exists": bool}
     report = define("Report", fields if define is TypedDict else [*fields.items()])
-    assert repr(send(report, report(mean=Decimal("1.5"), exists=1))) == repr(report(mean=1.5, exists=True))
+    row = dataclasses.make_dataclass("Row", fields)
+    for create in (dict, row) if send is in_msgpack else (dict, row, report):
+        value = create(mean=Decimal("1.5"), exists=1)
+        assert repr(send(report, value)) == repr(report(mean=1.5, exists=True))
+        assert repr(send(list[report], [value])) == repr([report(mean=1.5, exists=True)])
+
+
+@pytest.mark.parametrize("define", [NamedTuple, msgspec.defstruct, dataclasses.make_dataclass])
+def test_msgpack_leaves_the_numbers_in_an_instance_to_the_receiver(define):
+    report = define("Report", [("mean", float)])
+
+    class Detailed(report):
+        pass
+
+    for create in (report, Detailed):
+        with pytest.raises(ValueError, match="Expected `float`"):
+            in_msgpack(list[report], [create(Decimal("1.5"))])
 
 
 @pytest.mark.parametrize("send", [in_protobuf, in_msgpack, in_json])

@@ -1,5 +1,6 @@
 """Each unusual kind of model field, in each kind of container, on every protocol and in stored copies."""
 
+import enum
 import json
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -96,8 +97,12 @@ KINDS = {
     "iterable in an untagged union": Kind(list[str] | Iterable[Turn], ..., [[{"role": "a", "content": [1]}]]),
     "text for an iterable": Kind(str | Iterable[Part], ..., ["text", [{"size": 1}]]),
     "list for an iterable": Kind(list[str] | Iterable[Part], ..., [["a"]]),
+    "encoded iterable in a union": Kind(list[str | Iterable[Base64Bytes]], ..., [["", ["YUdrPQ=="]]]),
     "union as key": Kind(dict[int | str, int], ..., [{1: 2, "a": 3, "7": 4, '"b"': 5}]),
     "None as key": Kind(dict[str | None, int], ..., [{None: 1}, {"null": 2}]),
+    "None as key of a URL": Kind(
+        dict[str | None, HttpUrl], ..., [{None: "http://a/"}, {"None": "http://a/"}]
+    ),
     "untagged union as key": Kind(dict[str | UUID, int], ..., [{"a": 3}]),
 }
 CONTAINERS = ["alone", pytest.param("nested", marks=pytest.mark.long)]
@@ -361,3 +366,53 @@ def test_a_copy_that_needs_its_secrets_omits_untyped_excluded_fields():
     copy = encode_copy(Session, Session(token="a" * 12, owner=ADA))
     assert b"a" * 12 in copy
     assert ADA.password.encode() not in copy
+
+
+@pytest.mark.parametrize("base", [BaseModel, Wrapped])
+def test_a_list_that_is_assigned_to_an_iterable_is_encoded(base):
+    model = create_model("Upload", __base__=base, chunks=str | Iterable[Base64Bytes])
+    value = model(name="a", chunks="")
+    value.chunks = [b"aGk="]
+    plan = plan_of(model)
+    assert [*plan.decode(plan.encode(value)).chunks] == [b"aGk="]
+
+
+@pytest.mark.parametrize("keys", [(None, "None"), (1, "1")])
+def test_keys_that_pydantic_would_merge_are_rejected(keys):
+    model = create_model("Links", urls=dict[int | str | None, HttpUrl])
+    with pytest.raises(MessageError, match="same text"):
+        plan_of(model).encode(model(urls=dict.fromkeys(keys, "https://example.com")))
+
+
+def test_a_serializer_can_replace_an_undeclared_none_key_with_text():
+    with_text_keys = PlainSerializer(lambda counts: {str(key): count for key, count in counts.items()})
+    model = create_model("Tally", counts=Annotated[dict, with_text_keys])
+    plan = plan_of(model)
+    assert plan.decode(plan.encode(model(counts={None: 1}))).counts == {"None": 1}
+
+
+def test_a_mistyped_default_in_an_untagged_union_passes_a_before_validator():
+    model = create_model("Note", size=int, text=(str, None))
+    plan = plan_of(Annotated[list[model | dict[str, int]], BeforeValidator(lambda data: data)])
+    value = [model(size=1), {"size": 1}]
+    assert contents(plan.decode(plan.encode(value))) == contents(value)
+
+
+@pytest.mark.parametrize("key", [enum.IntEnum("Level", "LOW").LOW, 1, 1.5, True])
+def test_a_strict_model_with_an_iterable_reads_json_keys(key):
+    model = create_model(
+        "Tally", __config__={"strict": True}, counts=dict[type(key), int], rest=Iterable[int]
+    )
+    decode = plan_of(model).json_decoder()
+    assert repr(decode(json.dumps({"counts": {key: 2}, "rest": []}).encode()).counts) == repr({key: 2})
+    with pytest.raises(MessageError, match="counts"):
+        decode(b'{"counts": {"many": 2}, "rest": []}')
+
+
+@pytest.mark.parametrize("code", [Decimal("1.5"), UUID(int=5), 7])
+def test_a_strict_model_with_a_serializer_accepts_each_member_of_a_union(code):
+    class Coded(Wrapped, strict=True):
+        code: Decimal | UUID | int
+
+    plan = plan_of(Coded)
+    assert repr(plan.decode(plan.encode(Coded(name="a", code=code))).code) == repr(code)

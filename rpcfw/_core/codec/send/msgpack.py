@@ -124,7 +124,8 @@ class Reducer(Walker, Policy):
 
     Attributes:
         names_members: Whether the members of untagged unions are named. Otherwise, pydantic selects them on arrival.
-        converts_numbers: Whether numbers outside of models are converted to their declared classes; see `numbers`.
+        converts_numbers: Whether numbers are converted to their declared classes; see `numbers`. This stops at an
+            instance, because reading each of its fields would slow down every list of results.
     """
 
     purpose: Purpose = Purpose.SEND
@@ -201,7 +202,7 @@ class Reducer(Walker, Policy):
         return dataclasses.replace(self, converts_numbers=False)
 
     def _expected_part(self, node: Node, builder: Builder) -> Expected:
-        """Return what is expected of an item, or of a field outside of a model."""
+        """Return what is expected of an item, or of a field of a TypedDict."""
         if self.may_change(node):
             return builder.of(node, self)
         return expected_numbers(node) if self.converts_numbers else None
@@ -314,6 +315,7 @@ class Reducer(Walker, Policy):
         if (
             needs_defaults
             or has_excluded_fields(node)
+            or _serializes_iterables(node)
             or self._runs_serializer_methods(node)
             or self._stores_serialized_model(node)
             or self._reduces_extra(node)
@@ -323,7 +325,7 @@ class Reducer(Walker, Policy):
         checked = self._checked_fields(node)
 
         def of(field: TypedField) -> Expected:
-            if not isinstance(node, Model):
+            if node.class_kind == "typed dict":
                 return self._expected_part(field.node, builder)
             return builder.of(field.node, checked[field.name]) if field.name in checked else None
 
@@ -357,7 +359,8 @@ class Reducer(Walker, Policy):
         `bypassed` names the fields that bypass their serializers in a stored copy.
         """
         if not isinstance(node, Model):
-            return {field.name: self for field in node.fields if self.may_change(field.node)}
+            reducer = self if node.class_kind == "typed dict" else self._keeping_numbers()
+            return {field.name: reducer for field in node.fields if self.may_change(field.node)}
         checked = {}
         for field in node.fields:
             if field.is_excluded:
@@ -474,11 +477,12 @@ class Reducer(Walker, Policy):
         read = functools.partial(given_fields, node) if is_dict else fields_reader(node)
         if self.purpose is Purpose.SEND and has_excluded_fields(node):
             read = _excluding_from_replies(node, read)
+        checked = self._checked_fields(node)
         converters = {}
         for field in node.fields:
-            if self.may_change(field.node):
-                converters[field.name] = self.of(field.node)
-            elif self.converts_numbers and (expected := expected_numbers(field.node)):
+            if field.name in checked:
+                converters[field.name] = checked[field.name].of(field.node)
+            elif is_dict and self.converts_numbers and (expected := expected_numbers(field.node)):
                 converters[field.name] = if_exact(expected, same, numbers_fixer(field.node))
         if self._runs_serializer_methods(node):
             others = {name: each for name, each in converters.items() if name not in serializer_methods(node)}
@@ -504,13 +508,14 @@ class Reducer(Walker, Policy):
         pack = packer_of(node, bypassed, writes_extra=reduce_extra is None)
         # A model serializer writes the whole model, so its output cannot be reduced field by field.
         has_model_serializer = decorators_of(node.cls).model_serializers and not bypassed
+        needs_conforming = bool(needing_instances) or _serializes_iterables(node)
         is_root = node.shape.is_wrapper
         fields = {field.name: field for field in node.fields}
         if node.holds(has_excluded_fields):
             pack = self._with_excluded(node, pack, fields if has_model_serializer else serialized_by_pydantic)
 
         def reduce(value: Any) -> object:
-            if needing_instances or not isinstance(value, node.cls):
+            if needs_conforming or not isinstance(value, node.cls):
                 value = instance_maker(node)(value)
             packed = pack(value)
             if has_model_serializer:
@@ -568,6 +573,18 @@ class Reducer(Walker, Policy):
             return packed | kept
 
         return pack_all
+
+
+def _serializes_iterables(node: Record) -> bool:
+    """Return whether pydantic writes an `Iterable` in a model.
+
+    A copied result has a list there. It must become an iterator again, or pydantic skips the serializers of its items.
+    """
+    if not isinstance(node, Model) or not node.holds(is_iterable):
+        return False
+    if decorators_of(node.cls).model_serializers:
+        return True
+    return any(field.node.holds(is_iterable) for field in node.fields if field.name in written_fields(node))
 
 
 def _excluding_from_replies(node: Record, read: Convert) -> Convert:

@@ -102,6 +102,8 @@ def _entries(node: Record, value: Mapping[object, object]) -> dict[str, object]:
         return given
     names = {field.name for field in node.fields}
     for field in node.fields:
+        if not field.aliases and field.attribute == field.name:
+            continue
         aliases = [alias for alias in field.aliases if alias in value and alias not in names]
         if aliases:  # as in pydantic, an alias has priority
             given[field.attribute] = value[aliases[0]]
