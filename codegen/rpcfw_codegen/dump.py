@@ -29,6 +29,7 @@ from rpcfw._core.interface.declare import spec_of, specs_of
 from rpcfw._core.interface.dependencies import dependencies_of, dependency_of, parameters_of
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import checks_of
+from rpcfw._core.interface.hooks import ContractMarker
 from rpcfw._core.interface.implementation import implemented_class_spec
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, Guard, Marker, guards_in
 from rpcfw._core.interface.schema_file import document_of
@@ -251,8 +252,8 @@ def _markers(spec: ServiceSpec) -> list[tuple[str, object]]:
 
 def _identifies_class(marker: Marker, method: MethodSpec) -> bool:
     # A subclass that only describes a tool differently is still the served class.
-    if entries := getattr(marker, "_contract", None):
-        return "tool" not in entries(method)
+    if isinstance(marker, ContractMarker):
+        return "tool" not in marker._contract(method)
     return isinstance(marker, Guard) or marker.schema_name == "access"
 
 

@@ -10,8 +10,9 @@ from typing import Any, Literal, TypeVar, cast
 
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.hints import signature_of
-from rpcfw._core.interface import Marker, MethodSpec, Schema, local
+from rpcfw._core.interface import MethodSpec, Schema, local
 from rpcfw._core.interface.dependencies import dependencies_of
+from rpcfw._core.interface.hooks import ContractMarker
 from rpcfw._core.interface.markers import _class_body
 from rpcfw.errors import InterfaceError
 from rpcfw.transactions._context import (
@@ -31,7 +32,7 @@ STEP_TIMEOUT_S = 30.0
 _STEP = "__rpcfw_step__"
 
 
-class Step(Marker, middleware="transactions.serve(...)"):
+class Step(ContractMarker, middleware="transactions.serve(...)"):
     """Marks a method that takes part in transactions."""
 
     kind: Kind

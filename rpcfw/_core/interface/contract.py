@@ -15,6 +15,7 @@ from rpcfw._core.custom_types.messages import files_of
 from rpcfw._core.hints import without_annotations
 from rpcfw._core.interface.declare import spec_of
 from rpcfw._core.interface.describer import Describer
+from rpcfw._core.interface.hooks import ContractMarker
 from rpcfw._core.interface.http_mapping import status_of_declared
 from rpcfw._core.interface.kinds import Schema
 from rpcfw._core.interface.markers import guards_in
@@ -77,8 +78,8 @@ def _method(method: MethodSpec, describer: Describer | None) -> Schema:
     # The order is reversed so that the topmost marker wins if two set the same entry.
     for marker in reversed(method.markers):
         # Markers that this package cannot import, such as routes and transaction steps, describe themselves.
-        if entries := getattr(marker, "_contract", None):
-            schema |= entries(method)
+        if isinstance(marker, ContractMarker):
+            schema |= marker._contract(method)
     return schema
 
 

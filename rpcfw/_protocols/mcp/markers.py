@@ -6,7 +6,8 @@ import re
 from collections.abc import Callable
 from typing import Any, Final, TypeVar, overload
 
-from rpcfw._core.interface import Marker, MethodSpec, Schema
+from rpcfw._core.interface import MethodSpec, Schema
+from rpcfw._core.interface.hooks import ContractMarker
 from rpcfw.errors import InterfaceError
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -15,7 +16,7 @@ NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,128}")
 NAME_RULE: Final = "a tool's name must have 1 to 128 ASCII letters, digits, underscores, hyphens or dots"
 
 
-class ToolMarker(Marker):
+class ToolMarker(ContractMarker):
     """The options of `tool`."""
 
     name: str | None

@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Self
 
 from rpcfw._core.custom_types.message_pools import GENERATED
-from rpcfw._core.interface import Marker, MethodSpec, Schema
+from rpcfw._core.interface import MethodSpec, Schema
+from rpcfw._core.interface.hooks import ContractMarker
 from rpcfw._imports import import_module
 
 BOUND: Final[dict[type, Callable[[], Any]]] = {}
@@ -29,7 +30,7 @@ class ProtoEnum(enum.IntEnum):
         return member
 
 
-class ProtoDescriptors(Marker):
+class ProtoDescriptors(ContractMarker):
     """Binds a generated service to the descriptors of its .proto file, which define the wire format.
 
     Attributes:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from rpcfw._core.interface import Marker, MethodSpec, Schema
+from rpcfw._core.interface.hooks import ContractMarker
 from rpcfw._core.interface.http_mapping import PARAMETER
 from rpcfw._core.method_codec import codec_of
 from rpcfw._protocols.http.encodings import parse_content_type
@@ -27,7 +28,7 @@ SKIPPED_ROUTES: Final = "_rpcfw_skipped_routes"
 _MEDIA_TYPE: Final = re.compile(r"([\w.+-]+/[\w.+-]+( *;[ -~]*[!-~])?)?", re.ASCII)
 
 
-class Route(Marker):
+class Route(ContractMarker):
     """The REST route of a method. Create one with `get`, `post`, `put`, `patch` or `delete`.
 
     Attributes:
@@ -134,7 +135,7 @@ class Route(Marker):
         return _routes_schema(method)
 
 
-class Prefix(Marker):
+class Prefix(ContractMarker):
     """The start of the paths of a service's routes, and the tags that they share. Create one with `prefix`."""
 
     path: str
