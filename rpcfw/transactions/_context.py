@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from rpcfw._core.call import current_call
+from rpcfw._core.interface.dependencies import ONLY_PROVIDES
 from rpcfw._core.metadata import Metadata
 from rpcfw.errors import Code, ServiceError
 
@@ -105,8 +106,8 @@ async def session() -> Any:
 
 
 # rpcfw warns if an override, such as a test fake, omits a dependency, because the dependency may check access.
-# `session` checks no access, so this attribute disables the warning.
-session.__dict__["_rpcfw_only_provides"] = True
+# `session` checks no access, so this flag disables the warning.
+ONLY_PROVIDES.set_on(session)
 
 
 @contextlib.contextmanager

@@ -8,11 +8,12 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any, NamedTuple
 
+from rpcfw._core.checks.capabilities import Flag
 from rpcfw._core.interface.guards import unguarded
 from rpcfw._core.interface.spec import Offload
 
-BATCHED = "__rpcfw_batched__"
-"""The attribute that `@rpcfw.batched` sets, so that a server can reject the decorator on a remote method."""
+BATCHED = Flag("__rpcfw_batched__")
+"""The flag that `@rpcfw.batched` sets, so that a server can reject the decorator on a remote method."""
 _BLOCKING = "__rpcfw_blocking__"
 
 

@@ -16,12 +16,15 @@ from collections.abc import Callable, Collection, Hashable, Mapping
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from rpcfw._core.checks.capabilities import Flag
 from rpcfw._core.hints import UnresolvedAnnotation, aliased, is_alias, metadata_of, parts_of, signature_of
 from rpcfw._core.hints.scope import Scope
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import InterfaceError
 
 Provider = Callable[..., Any]
+ONLY_PROVIDES = Flag("_rpcfw_only_provides")
+"""Marks a provider that checks no access, so that an override can omit it without a warning."""
 _REQUEST_MARKERS = {"fastapi.params": "FastAPI's ", "rpcfw._protocols.http.context": "rpcfw.http."}
 """The modules that define markers such as `Header()`, each with the prefix for their names in error messages."""
 

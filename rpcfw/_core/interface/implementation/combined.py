@@ -21,7 +21,12 @@ from rpcfw._core.hints.shape import REQUIRED, if_loaded
 from rpcfw._core.interface.constraints import constraints_in
 from rpcfw._core.interface.declare import specs_of
 from rpcfw._core.interface.decorated import BATCHED, blocking_of, is_async
-from rpcfw._core.interface.dependencies import Dependency, check_not_from_request, report_hidden
+from rpcfw._core.interface.dependencies import (
+    ONLY_PROVIDES,
+    Dependency,
+    check_not_from_request,
+    report_hidden,
+)
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import report_skipped
 from rpcfw._core.interface.implementation.definitions import Definition, definitions_of, is_abstract
@@ -242,8 +247,7 @@ def _options(method: MethodSpec, definitions: Sequence[Definition]) -> dict[str,
     values: dict[str, Any] = {"timeout_s": method.timeout_s, "raises": method.raises}
     is_interface_base = False  # the definitions after the interface are those of its bases
     for each in definitions:
-        # Compare with True, because an object's `__getattr__` may return a value for any name.
-        if getattr(each.layers[0], BATCHED, False) is True:
+        if BATCHED.is_on(each.layers[0]):
             raise InterfaceError(
                 f"{each.where} is a remote method, so it cannot be @rpcfw.batched; rename it to "
                 f"_{method.attribute}_many, and add a method that returns `await self._{method.attribute}_many(item)`"
@@ -422,8 +426,8 @@ def _dependencies(
 
 def _report_dropped(cls: type, where: str, dependency: Dependency) -> None:
     """Warn that an override omits a dependency, unless its provider is one of rpcfw's that checks nothing."""
-    # `transactions.session` has this attribute, so that a fake step can omit its session.
-    if not hasattr(dependency.provider, "_rpcfw_only_provides"):
+    # `transactions.session` has this flag, so that a fake step can omit its session.
+    if not ONLY_PROVIDES.is_on(dependency.provider):
         logger.warning(
             "%s overrides %s without %r, so that does not run; repeat the parameter if you need it",
             *(cls.__name__, where, dependency),
