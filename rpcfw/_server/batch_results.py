@@ -72,7 +72,7 @@ def remote_objects_in(result: object, declared: object) -> Found:
 def has_cleanup_hook(cls: type) -> bool:
     """Return whether a class has an `on_release` method."""
     members = (each for base in cls.__mro__ for each in vars(base).values())
-    return any(inspect.isfunction(each) and hasattr(each, RELEASE_HOOK) for each in members)
+    return any(inspect.isfunction(each) and RELEASE_HOOK.is_on(each) for each in members)
 
 
 def _disposable(items: list[Any], callers: Sequence[BatchCaller]) -> set[int]:

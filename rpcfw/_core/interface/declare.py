@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from types import FrameType, FunctionType
 from typing import Any, TypeVar, overload
 
+from rpcfw._core.checks.capabilities import Flag
 from rpcfw._core.hints import Namespace, class_bindings, is_protocol, namespace_of
 from rpcfw._core.interface.decorated import function_of
 from rpcfw._core.interface.describer import Describer
@@ -32,8 +33,8 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*")
 _VERSION = re.compile(r"[0-9A-Za-z][0-9A-Za-z.+_-]*")
 RESERVED = ("service", "with_options")
 """Attribute names that stubs use themselves, and that remote methods therefore cannot have."""
-RELEASE_HOOK = "__rpcfw_on_release__"
-"""The attribute that `on_release` sets. `_server/references/objects.py` finds an object's cleanup hooks by it."""
+RELEASE_HOOK = Flag("__rpcfw_on_release__")
+"""The flag that `on_release` sets. `_server/references/objects.py` finds an object's cleanup hooks by it."""
 _IGNORED_BASES: tuple[Any, ...] = (object, abc.ABC, typing.Generic, typing.Protocol)
 
 
@@ -154,7 +155,7 @@ def on_release(function: F) -> F:
             await self.session.close()
         ```
     """
-    setattr(function, RELEASE_HOOK, True)
+    RELEASE_HOOK.set_on(function)
     return local(function)
 
 

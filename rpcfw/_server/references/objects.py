@@ -435,11 +435,5 @@ def _forwarder(function: Callable[..., Any], method: MethodSpec) -> Handler:
 @functools.lru_cache(maxsize=1024)
 def _hooks_of(cls: type) -> tuple[str, ...]:
     """Return the names of a class's methods that are decorated with `on_release`, in this class or in a base."""
-    marked = (
-        name
-        for base in cls.__mro__
-        for name, value in vars(base).items()
-        # Compare with True, because the `__getattr__` of a class attribute may return a value for any name.
-        if getattr(value, RELEASE_HOOK, None) is True
-    )
+    marked = (name for base in cls.__mro__ for name, value in vars(base).items() if RELEASE_HOOK.is_on(value))
     return tuple(dict.fromkeys(marked))
