@@ -21,8 +21,10 @@ from rpcfw._core.checks.arguments import (
     check_objects,
     explains_names,
 )
+from rpcfw._core.checks.capabilities import inherits
 from rpcfw._core.endpoint import DEFAULT_LISTEN, LOCAL_URL, Endpoint
 from rpcfw._core.interface import check_handled
+from rpcfw._core.interface.hooks import ServerHooks
 from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observation import attached, check_observers
 from rpcfw._core.observers.observer import Observer
@@ -172,9 +174,8 @@ class Server:
         # `scoped` lists the middleware inside an `only_for` wrapper.
         unwrapped = (inner for wrap in middleware for inner in getattr(wrap, "scoped", [wrap]))
         for wrap in unwrapped:
-            # `TrafficRules` needs to know the services. It is in a higher layer, so it cannot be imported here.
-            if hasattr(type(wrap), "_add_services"):
-                cast(Any, wrap)._add_services(self.specs)
+            if inherits(wrap, ServerHooks):
+                wrap._add_services(self.specs)
         self.health = Health(spec.name for spec in self.specs)
         # Middleware can have a lifespan too, as `IdempotencyCache` and `TrafficRules` do.
         lifespans = [

@@ -10,6 +10,7 @@ from typing import Any
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.interface import ServiceSpec
+from rpcfw._core.interface.hooks import ServerHooks
 from rpcfw._core.text.method_names import selectors
 from rpcfw.config.config import default_sources
 from rpcfw.config.rules.calls import Subscription, log_unmatched
@@ -22,7 +23,7 @@ from rpcfw.errors import RpcError
 from rpcfw.middleware.rate import RateLimit, per_caller
 
 
-class TrafficRules:
+class TrafficRules(ServerHooks):
     """Timeouts, retries, routing and rate limits that you can change while clients and servers are running.
 
     Pass the object to clients as `rules`, and to servers as middleware. They can share it. The sources are followed
