@@ -18,13 +18,14 @@ import jwt
 
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_mapping, check_number
+from rpcfw._core.interface.hooks import IssuerList
 from rpcfw._core.principal import Principal
 from rpcfw._core.runtime.clock import wall_clock
 from rpcfw.auth.credentials import credentials_in, is_date, refused, token_hash, unverified_claims
 from rpcfw.auth.followed_file import FollowedFile
 from rpcfw.auth.keys import ASYMMETRIC, Key, VerifyingKey, check_algorithms, read_key_file, read_keys
 from rpcfw.auth.refreshed import Refreshed
-from rpcfw.auth.verifiers import UNKNOWN_ISSUER, UNKNOWN_KEY, TokenVerifier
+from rpcfw.auth.verifiers import UNKNOWN_ISSUER, UNKNOWN_KEY, KnownTokens, TokenVerifier
 from rpcfw.errors import Code, RpcError
 
 KeySource = Key | Path | Callable[[], Key | Awaitable[Key]]
@@ -42,7 +43,7 @@ _SCOPES: Final = ("scope", "scp")
 """The claims whose value is a space-separated list (RFC 8693, section 4.2)."""
 
 
-class JwtTokens(TokenVerifier):
+class JwtTokens(TokenVerifier, KnownTokens, IssuerList):
     """An authenticator that identifies callers by JSON Web Tokens.
 
     A token is accepted if it is signed with one of the given keys and algorithms, matches the issuer and audience, and

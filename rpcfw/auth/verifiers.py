@@ -23,6 +23,14 @@ _MOST_RELEVANT: Final = 2
 _Authenticator = Callable[[Call], Principal | Awaitable[Principal | None] | None]
 
 
+class KnownTokens:
+    """An authenticator that can recognize a token without verifying it, so that its request is decoded at once."""
+
+    def _token_owner(self, metadata: bytes) -> Principal | None:
+        """Return the owner of the token in encoded metadata, or None if the token is unknown."""
+        raise NotImplementedError
+
+
 class TokenVerifier(abc.ABC):
     """An authenticator for signed tokens, such as JWTs. If it rejects a token, the other verifiers are still tried."""
 

@@ -10,7 +10,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.capabilities import inherits
 from rpcfw._core.interface import MethodSpec
+from rpcfw._core.interface.hooks import ServerHooks
 from rpcfw._core.results import context_of
 from rpcfw._core.undecoded import UndecodedCall
 from rpcfw.errors import RpcError
@@ -25,7 +27,7 @@ def recognizer_of(middleware: Sequence[Any], method: MethodSpec) -> Recognizer |
         found: Recognizer | None = None
         if hasattr(type(wrap), "scoped_at"):  # the result of `only_for`
             found = recognizer_of(wrap.scoped_at(method), method)
-        elif hasattr(type(wrap), "_recognizer"):  # a `Login`
+        elif inherits(wrap, ServerHooks):
             found = wrap._recognizer(method)
         if found is not None:
             return found
