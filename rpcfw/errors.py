@@ -247,6 +247,11 @@ class ServiceError(CopiedError):
         setattr(cls, "__rpcfw_error__", info)  # noqa: B010  # an annotation would declare a dataclass field
         dataclasses.dataclass(eq=False)(cls)
 
+    @property
+    def _rpcfw_http_status(self) -> int | None:
+        """The HTTP status of this instance, or None for the status of its class."""
+        return None
+
     def __str__(self) -> str:
         fields = dataclasses.fields(self)  # type: ignore[arg-type]  # __init_subclass__ has made it a dataclass
         return ", ".join(f"{field.name}={getattr(self, field.name)!r}" for field in fields)

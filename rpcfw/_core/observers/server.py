@@ -12,6 +12,7 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Protocol
 
 from rpcfw._core.call import Call
+from rpcfw._core.checks.capabilities import inherits
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.observers.abilities import counter_of, counting_of, skips, skips_served_of, with_skipping
 from rpcfw._core.observers.observation import Observation, Observers
@@ -50,8 +51,8 @@ class ServerObservers(Observers):
     def __init__(self, observers: Sequence[Observer]) -> None:
         subscribed = [observer for observer in observers if Side.SERVER in observer.sides]
         super().__init__(with_skipping(subscribed), Side.SERVER)
-        # `Tracing` has this attribute. `_server/servicers/spans.py` checks the result to avoid a second span per call.
-        self.creates_spans = any(hasattr(type(observer), "_creates_spans") for observer in subscribed)
+        # `_server/servicers/spans.py` checks this to avoid a second span per call.
+        self.creates_spans = any(inherits(each, Observer) and each._creates_spans for each in subscribed)
         self.counting, self.outcome_counters, others = counting_of(subscribed)
         self.counters: dict[Hashable, CallCounter | None] = {}
         # An access log that only samples successful calls offers `sampled`, a variant of itself that can skip calls.

@@ -24,7 +24,7 @@ from rpcfw._core.tree import node_of
 from rpcfw._core.tree.traits import holds_secrets
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
 from rpcfw._protocols.http.exchange import CHALLENGE, Exchange, Headers, header_value, is_settable
-from rpcfw.errors import Code, RpcError, error_info
+from rpcfw.errors import Code, RpcError, ServiceError, error_info
 
 _CODE_OF: Final = {
     403: Code.PERMISSION_DENIED,
@@ -78,7 +78,8 @@ def error_response(
         assert codec is not None
         try:
             # An instance can override the status of its class, as an aborted transaction does after an outage.
-            status = getattr(error, "_rpcfw_http_status", None) or status_of_declared(type(error))
+            own_status = error._rpcfw_http_status if isinstance(error, ServiceError) else None
+            status = own_status or status_of_declared(type(error))
             return status, JSON_HEADERS, _declared_body(error, codec)
         except MessageError as problem:
             error = unsendable(codec, error, problem)
