@@ -74,13 +74,15 @@ class BlockingClient:
         ```
     """
 
+    _loop: asyncio.AbstractEventLoop | None = None  # `__del__` reads this even if `__init__` has failed
+
     _is_finalizing = staticmethod(sys.is_finalizing)  # interpreter shutdown may clear the module's globals
 
     def __init__(self, client: Client) -> None:
         self.client = client
         self._pid: int | None = None  # the process that first used the client
         self._lock = threading.Lock()
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._loop = None
         self._thread: threading.Thread | None = None
         self._closed = False
         self._has_used_start = False
@@ -88,8 +90,7 @@ class BlockingClient:
         client._callbacks.adapt = functools.partial(_blocking_proxy, weakref.ref(self))
 
     def __del__(self) -> None:
-        # The attribute is missing if __init__ failed.
-        loop: asyncio.AbstractEventLoop | None = getattr(self, "_loop", None)
+        loop = self._loop
         if loop is None or self._pid != os.getpid():
             return
         with contextlib.suppress(RuntimeError):  # the loop may be closed at interpreter exit

@@ -43,7 +43,7 @@ from rpcfw._core.observers.observation import attached, check_observers
 from rpcfw._core.observers.observer import Observer
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._protocols.calls.keepalive import OPTIONS, Keepalive
-from rpcfw._protocols.calls.stub import make_stub, wrong_loop
+from rpcfw._protocols.calls.stub import ReplicationAware, make_stub, wrong_loop
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connector import ClientResources
 from rpcfw._protocols.native.client.options import ConnectionOptions
@@ -60,7 +60,7 @@ S = TypeVar("S")
 DEFAULT_TIMEOUT_S = 10.0
 
 
-class Client:
+class Client(ReplicationAware):
     """An async client for one or more endpoints, or for the servers listed in a registry.
 
     Create one with `rpcfw.connect`, which documents the arguments, and use it with `async with`. Connections are opened
@@ -78,6 +78,8 @@ class Client:
             `ResourceWarning` if it is never closed.
         rules: the client's subscription to traffic rules, or None.
     """
+
+    _loop: asyncio.AbstractEventLoop | None = None  # `__del__` reads this even if `__init__` has failed
 
     def __init__(  # noqa: PLR0913  # independent options
         self,
@@ -144,7 +146,7 @@ class Client:
         self._handler, observers = self._build_handler(bottom, middleware, retry, observers)
         self._callbacks = Callbacks(self._shared, timeout_s, middleware or (), callback_middleware, observers)
         self._shared.resources.references = self._callbacks.table_for
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._loop = None
         self._context = contextvars.Context()
         self._closed = False
         self.is_callers = True
@@ -223,7 +225,7 @@ class Client:
         }
 
     def __del__(self) -> None:
-        loop: asyncio.AbstractEventLoop | None = getattr(self, "_loop", None)  # __init__ may have failed
+        loop = self._loop
         if loop is None or self._closed:
             return
         # In a simulation, a host that has crashed must not run cleanup code. Only simulated loops have `runs`.

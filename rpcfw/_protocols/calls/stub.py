@@ -22,6 +22,7 @@ from rpcfw._core import speedups as core
 from rpcfw._core.call import Call, Handler, check_timeout, serving
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import check_instance, explains_names
+from rpcfw._core.checks.capabilities import provides
 from rpcfw._core.hints import signature_of
 from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._core.interface import REQUIRED, CallKind, MethodSpec, ServiceSpec, spec_of, specs_of
@@ -68,11 +69,19 @@ class Caller(Protocol):
         ...
 
 
+class ReplicationAware:
+    """A client that has a separate `Caller` for replicated services."""
+
+    def _replicated_caller(self) -> Caller:
+        """Return the caller for the stubs of replicated services."""
+        raise NotImplementedError
+
+
 def caller_for(service: object, client: Caller) -> Caller:
     """Return the client, or for a replicated service a wrapper that adds idempotency keys."""
-    if isinstance(service, ServiceSpec) and is_replicated_service(service):
-        # `Client` has this method, but it is not part of the `Caller` protocol.
-        return getattr(client, "_replicated_caller", lambda: client)()
+    is_replicated = isinstance(service, ServiceSpec) and is_replicated_service(service)
+    if is_replicated and provides(client, ReplicationAware):
+        return client._replicated_caller()
     return client
 
 
