@@ -43,6 +43,7 @@ from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw._protocols.native.server.limits import Limits
 from rpcfw._server.blocking import BlockingServer
 from rpcfw._server.lifespan import Lifespans
+from rpcfw._server.references.objects import ForwardingProxy
 from rpcfw._server.references.proxies import Handle, Proxy, release
 from rpcfw.balancer import Balancer
 from rpcfw.errors import Code, Origin, RpcError
@@ -365,7 +366,7 @@ class BlockingStub:
             del filling  # break the reference cycle, as in `BlockingClient._wait`
 
 
-class _BlockingProxy(BlockingStub):
+class _BlockingProxy(BlockingStub, ForwardingProxy):
     """The base class of the references that a blocking client receives. Each wraps an asynchronous proxy."""
 
     _stub: Proxy
@@ -375,7 +376,7 @@ class _BlockingProxy(BlockingStub):
 
     @property
     def __rpcfw_handle__(self) -> Handle:
-        """The reference behind this proxy. `handle_of` recognizes all kinds of proxy by this attribute."""
+        """The reference behind this proxy."""
         return self._stub.__rpcfw_handle__
 
     def __repr__(self) -> str:
@@ -417,7 +418,7 @@ class _BlockingProxy(BlockingStub):
     async def __rpcfw_forward__(self, call: Call) -> Any:
         """Run a call from a third party that this reference was passed on to. The call may be on another event loop.
 
-        `_server/references/objects.py` finds this method by its name, and calls it in place of the blocking methods.
+        `_server/references/objects.py` calls this method in place of the blocking methods.
         """
         method = call.method
         handle = self.__rpcfw_handle__

@@ -23,6 +23,17 @@ UNSENDABLE_REFERENCE = (ReferenceLost, TooManyReferences)
 """The errors from an encoder that reach the caller unchanged, because the value does match its type."""
 
 
+class AnyProxy:
+    """The base class of asynchronous and blocking proxies of remote objects."""
+
+    __slots__ = ()
+
+    @property
+    def __rpcfw_handle__(self) -> Any:
+        """The `Handle` of the reference behind this proxy."""
+        raise NotImplementedError
+
+
 class ReferenceScope(Protocol):
     """Converts between objects and tokens while a message is encoded or decoded for one connection."""
 

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from rpcfw._core.call import Call, Handler, Middleware
+from rpcfw._core.checks.capabilities import inherits
 from rpcfw._core.interface import (
     MethodSpec,
     ServiceSpec,
@@ -33,7 +34,7 @@ from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.metadata import pack_metadata, unpack_metadata
 from rpcfw._core.method_codec import codec_of
-from rpcfw._core.references import REFERENCE_KEY
+from rpcfw._core.references import REFERENCE_KEY, AnyProxy
 from rpcfw._core.reflection import Reflection
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
@@ -55,8 +56,16 @@ logger = get_logger("rpcfw")
 _HOOKS_PER_ITERATION: Final = 64
 _ID_BYTES: Final = len(pack_metadata({REFERENCE_KEY: bytes(8)}))
 """The size of packed metadata that holds only the 64-bit ID of a reference."""
-_FORWARD: Final = "__rpcfw_forward__"
-"""If a proxy from `rpcfw.blocking` is passed to another peer, this method forwards that peer's calls to the owner."""
+
+
+class ForwardingProxy(AnyProxy):
+    """A proxy whose methods block, so that the calls of a peer that it was passed to need another way to the owner."""
+
+    __slots__ = ()
+
+    async def __rpcfw_forward__(self, call: Call) -> Any:
+        """Forward a peer's call to the object's owner, and return the result."""
+        raise NotImplementedError
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -406,8 +415,8 @@ class ExportedObjects:
             exported.hook_lock.release()
         if isinstance(exported.target, Stub):
             handler = _forwarder(with_keywords(getattr(exported.target, method.attribute), method), method)
-        elif hasattr(type(exported.target), _FORWARD):
-            handler = getattr(exported.target, _FORWARD)
+        elif inherits(exported.target, ForwardingProxy):
+            handler = exported.target.__rpcfw_forward__
         else:
             handler = handler_of(exported.target, method, self._executors)
         exported.handlers[method] = handler

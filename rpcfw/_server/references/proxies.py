@@ -16,10 +16,11 @@ from types import TracebackType
 from typing import Any, NoReturn, Protocol, Self
 
 from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.capabilities import inherits
 from rpcfw._core.interface import specs_of
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.metadata import pack_metadata
-from rpcfw._core.references import REFERENCE_KEY
+from rpcfw._core.references import REFERENCE_KEY, AnyProxy
 from rpcfw._core.runtime.running_loop import running_loop
 from rpcfw._protocols.calls.attempts import deadline_passed
 from rpcfw._protocols.calls.stub import Stub, as_coroutine_function, stub_class, wrong_loop
@@ -205,7 +206,7 @@ async def _opened(connection: ClientConnection, deadline: float) -> bool:
     return True
 
 
-class Proxy(Stub):
+class Proxy(Stub, AnyProxy):
     """The base class of proxies. Two proxies are equal if they refer to the same object over the same connection."""
 
     __slots__ = ()
@@ -217,7 +218,7 @@ class Proxy(Stub):
 
     @property
     def __rpcfw_handle__(self) -> Handle:
-        """The reference, for `handle_of`. The proxies of `rpcfw.blocking` have this property too."""
+        """The reference, for `handle_of`."""
         return self._client
 
     def __repr__(self) -> str:
@@ -290,7 +291,7 @@ def _blocking_in_threads(start: Callable[..., Any]) -> Callable[..., Any]:
 
 def handle_of(value: object) -> Handle | None:
     """Return the reference behind a proxy, or None for any other object."""
-    return value.__rpcfw_handle__ if hasattr(type(value), "__rpcfw_handle__") else None  # type: ignore[attr-defined]
+    return value.__rpcfw_handle__ if inherits(value, AnyProxy) else None
 
 
 def release(reference: object) -> None:

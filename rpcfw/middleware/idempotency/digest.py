@@ -33,6 +33,7 @@ from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints import arguments_of
 from rpcfw._core.hints.shape import REQUIRED, class_kind_of, if_loaded, is_pydantic_dataclass, read_shape
 from rpcfw._core.interface import MethodSpec
+from rpcfw._core.references import AnyProxy
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Reference, node_of
 from rpcfw._core.tree.classes import is_secret_class, is_sent_as_text
@@ -233,7 +234,7 @@ def _reader(cls: Any, generated: bool) -> tuple[str, Callable[[Any], Iterable[An
     # Each entry is (whether it applies, label, reader). The first one that applies is used.
     readers: list[tuple[object, str, Callable[[Any], Iterable[Any]]]] = [
         # A retry passes the same callback as a new reference, so proxies cannot be compared.
-        (hasattr(cls, "__rpcfw_handle__"), "Ref", lambda _: ()),
+        (issubclass(cls, AnyProxy), "Ref", lambda _: ()),
         (issubclass(cls, if_loaded("numpy", "ndarray")), name, _array_contents),
         (
             custom and not issubclass(cls, str | bytes | int | float),
