@@ -1,9 +1,6 @@
 """Local copies of the last good version of a source, for processes that start while it is down or invalid.
 
 Like the snapshots of Nacos and Apollo clients, but only a version that passed validation is saved.
-
-Built-in sources support this with two private methods. `_checkpoint()` returns the raw data of the last read.
-`_resume(checkpoint)` makes a source behave as if it had read that data, and returns the document.
 """
 
 from __future__ import annotations
@@ -13,12 +10,12 @@ import hashlib
 import os
 import sys
 import tempfile
-import types
 from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 
+from rpcfw._core.checks.capabilities import provides
 from rpcfw._core.text.logs import get_logger
 from rpcfw.config.source import ConfigError, Source
 
@@ -33,25 +30,48 @@ class _Saved(msgspec.Struct):
     document: dict[str, Any] | None
 
 
-OWN_FILES: Any = types.SimpleNamespace(name="env_file and secrets_dir", _resume=lambda checkpoint: {})
+class ResumableSource:
+    """A source that supports local copies, as all built-in sources do."""
+
+    name: str
+
+    def _checkpoint(self) -> Checkpoint:
+        """Return the raw data of the last read."""
+        return {}
+
+    def _resume(self, checkpoint: Checkpoint) -> dict[str, Any]:
+        """Continue as if the data of a checkpoint had just been read, and return the document."""
+        return {}
+
+    def _take_over(self, old: Source) -> None:
+        """Copy the state that a checkpoint lacks from the source that this one replaces."""
+
+
+class CachedSource(ResumableSource):
+    """A source whose URL can name a folder for its local copies, with the `cache` option."""
+
+    _cache_folder: str | None
+
+
+class _OwnFiles(ResumableSource):
+    name = "env_file and secrets_dir"
+
+
+OWN_FILES: Any = _OwnFiles()
 """A placeholder source for the files that a settings class reads itself. Its copy has a document but no checkpoint."""
 
 
 def checkpoint_of(source: Source) -> Checkpoint:
     """Return the data behind a source's last document. A custom source has none."""
-    checkpoint = getattr(source, "_checkpoint", None)
-    return checkpoint() if checkpoint else {}
+    return source._checkpoint() if provides(source, ResumableSource) else {}
 
 
 def continue_from(old: Source, new: Source) -> None:
     """Give a reopened source the last data of its predecessor, so that it notices an emptied file or a lost key."""
-    if new is not old and (checkpoint := checkpoint_of(old)):
-        if resume := getattr(new, "_resume", None):
-            with contextlib.suppress(ConfigError):
-                resume(checkpoint)
-        # An `EtcdSource` needs the revision at which it last saw its key, to distinguish a deletion from data loss.
-        if hasattr(old, "_seen_at"):
-            vars(new)["_seen_at"] = vars(old).get("_seen_at", 0)
+    if new is not old and (checkpoint := checkpoint_of(old)) and provides(new, ResumableSource):
+        with contextlib.suppress(ConfigError):
+            new._resume(checkpoint)
+        new._take_over(old)
 
 
 class Copy:
@@ -61,27 +81,28 @@ class Copy:
     """
 
     def __init__(self, source: Source, reader: str) -> None:
-        # Only a store has a cache folder, from the `cache` option of its URL.
-        cache = getattr(source, "_cache_folder", None)
+        cache = source._cache_folder if provides(source, CachedSource) else None
         self.is_cache = bool(cache)
         # Use the cache folder, or else RPCFW_WORKER_COPIES, which the supervisor of `rpcfw run` sets. No copy is kept
-        # if neither is set, or for a custom source, which has no `_resume`.
-        folder = hasattr(source, "_resume") and (cache or os.environ.get("RPCFW_WORKER_COPIES"))
+        # if neither is set, or for a custom source.
+        folder = None
+        if provides(source, ResumableSource):
+            folder = cache or os.environ.get("RPCFW_WORKER_COPIES")
         # `ascii` escapes the surrogates of an undecodable file name, which `encode` would reject.
         digest = hashlib.sha256(ascii((source.name, reader)).encode()).hexdigest()[:24]
         self._path = Path(folder, f"{digest}.json") if folder else None
         self._written = b""
 
-    def restore(self, source: Any) -> dict[str, Any] | None:
+    def restore(self, source: Source) -> dict[str, Any] | None:
         """Return the saved document, if any. The source continues as if it had read that version itself."""
-        if self._path is None:
+        if self._path is None or not provides(source, ResumableSource):
             return None
         try:
             # Only trust root and this user. In a shared folder, someone else could otherwise supply the configuration.
             if sys.platform != "win32" and self._path.stat().st_uid not in (0, os.geteuid()):
                 raise PermissionError("it belongs to another user")
             saved = msgspec.json.decode(self._path.read_bytes(), type=_Saved)
-            document: dict[str, Any] = source._resume(saved.checkpoint)
+            document = source._resume(saved.checkpoint)
         except FileNotFoundError:
             return None
         except (OSError, msgspec.DecodeError, ConfigError) as error:

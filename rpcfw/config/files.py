@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from rpcfw._core.runtime.disk import open_directory_lock, replace_file, sync_directory, try_lock
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.text_input import TextError, secret_text_of
+from rpcfw.config.copies import ResumableSource
 from rpcfw.config.source import (
     MAX_DOCUMENT_BYTES,
     BinaryValue,
@@ -50,7 +51,7 @@ class _Content(NamedTuple):
     problem: str = ""  # why the file cannot be read
 
 
-class DiskSource:
+class DiskSource(ResumableSource):
     """A file or a folder of files. The format of a file follows from its extension.
 
     In a folder, files with a known extension are merged in alphabetical order. Any other file holds one value.

@@ -7,6 +7,7 @@ import contextlib
 from typing import Any, Self
 
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw.config.source import Source
 from rpcfw.config.stores.store import UNKNOWN_OUTCOME, StoredValue, StoreSource, key_of, parsing
 from rpcfw.registry.etcd import open_gateway
 from rpcfw.registry.etcd.errors import EtcdRefusal
@@ -25,6 +26,11 @@ class EtcdSource(StoreSource):
         super().__init__(url, key)
         self._gateway = gateway
         self._seen_at = 0  # etcd's revision when the key was last seen
+
+    def _take_over(self, old: Source) -> None:
+        # The revision distinguishes a deletion from data loss.
+        if isinstance(old, EtcdSource):
+            self._seen_at = old._seen_at
 
     @property
     def _target(self) -> dict[str, str]:

@@ -21,6 +21,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote
 from rpcfw._core.endpoint import without_password
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
+from rpcfw.config.copies import CachedSource
 from rpcfw.config.source import ConfigError, dump_document, format_of, parse_document
 from rpcfw.registry.remote import TIMEOUT_S, StoreUnavailable, end_all, seconds, split_options, store_backoff
 
@@ -59,7 +60,7 @@ def key_of(path: str) -> str:
     return unquote(path.removeprefix("/"))
 
 
-class StoreSource(abc.ABC):
+class StoreSource(CachedSource, abc.ABC):
     """A `Source` whose document is the value of one key. It connects on first use."""
 
     _check_s = 5.0
