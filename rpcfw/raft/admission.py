@@ -110,6 +110,11 @@ class Admission:
             self._identity.on_reply(claim, reply.term)
         return True
 
+    def knows_members(self, token: str) -> bool:
+        """Return False if a token shows that its sender has not learned the membership."""
+        decoded = self._decode(token)
+        return decoded is None or bool(decoded[1].members)
+
     def _check(self, sender: str, token: str | bytes) -> Claim | None:
         """Return the identity in a peer's token, or None if the peer runs an earlier release."""
         if not token and self._key is None:

@@ -306,9 +306,10 @@ class Driver:
 
     def removed_at(self, member: str) -> int:
         """Return a log index that proves that `member` has been removed from the cluster, or 0 if there is none."""
-        # This is the index of the latest membership change, provided that it is committed and excludes the member.
+        # This is the index of the latest membership entry, provided that it is committed and excludes the member.
         log = self.node.log
-        if log.configuration_index > self.node.commit or member in log.configuration.members:
+        members = log.configuration.members  # empty if this member has not learned the membership yet
+        if not members or member in members or log.configuration_index > self.node.commit:
             return 0
         return log.configuration_index
 

@@ -54,6 +54,7 @@ class Status:
         cluster: the cluster ID, or None until every member has stored it.
         problem: the reason why the member rejects calls, or an empty string.
         snapshot_error: the reason why the state cannot be saved, or an empty string.
+        is_recovering: whether the member started with empty or damaged storage, and has not caught up yet.
     """
 
     address: str
@@ -67,6 +68,7 @@ class Status:
     cluster: str | None = None
     problem: str = ""
     snapshot_error: str = ""
+    is_recovering: bool = False
 
 
 class _Parts(NamedTuple):
@@ -139,6 +141,7 @@ class Member:
         self._acknowledged = 0
         self._options = options or MemberOptions()
         self._stack = AsyncExitStack()
+        self._changing = asyncio.Lock()
         self._parts: _Parts | None = None
         self.service = PeerService(self)
 
@@ -190,6 +193,7 @@ class Member:
             self._identity.current.cluster if self._identity.current.final else None,
             driver.monitor.problem,
             driver.application.snapshot_error,
+            driver.monitor.is_recovering,
         )
 
     async def backup(self) -> bytes:
@@ -207,7 +211,7 @@ class Member:
         """Change the membership of the running cluster, and wait until the change is committed.
 
         A new member must already be running and must have been created without `voters`. It receives the log before it
-        becomes a voter.
+        becomes a voter. Concurrent calls take effect one after the other.
 
         Raises:
             Redirect: if this member is not the leader.
@@ -215,8 +219,9 @@ class Member:
         """
         driver, _, peers = self._running
         voters, learners = [*voters], [*learners]
-        await membership.check_new(driver, peers, {*voters, *learners})
-        await membership.change_members(driver, voters, learners)
+        async with self._changing:
+            await membership.check_new(driver, peers, {*voters, *learners})
+            await membership.change_members(driver, voters, learners)
 
     async def transfer(self, address: str) -> None:
         """Transfer leadership to another voter, and wait until it has taken over.
@@ -311,6 +316,9 @@ class Member:
             peers.send(to, message)
 
     def _deliver(self, answer: PeerReply) -> None:
+        # A peer on rpcfw 0.5 or earlier that knows no members reports every candidate as removed.
+        if answer.removed_at and not self._admission.knows_members(answer.token):
+            answer = replace(answer, removed_at=0)
         self._driver.take(answer)
 
     def _on_applied(self) -> None:

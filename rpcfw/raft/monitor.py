@@ -24,20 +24,22 @@ class Monitor:
 
     Attributes:
         address: the member's address.
-        is_ready: whether the member is in contact with a leader, and therefore with a majority.
+        is_available: whether the member has no problem, and is in contact with a leader and therefore a majority.
+        is_recovering: whether the member started with empty or damaged storage, and has not caught up yet.
+        is_ready: whether the member is available and not recovering.
         problem: the reason why the member rejects calls although it has a leader, or an empty string.
         is_stopping: whether the member's server has closed, so that no leader can reach it.
-        stop_error: the reason why a graceful stop has failed, or an empty string.
     """
 
     def __init__(
         self, node: Node, application: Application, audit: Audit, now: float, election_ticks: int
     ) -> None:
         self.address = node.id
+        self.is_available = False
+        self.is_recovering = node.is_recovering
         self.is_ready = False
         self.problem = ""
         self.is_stopping = False
-        self.stop_error = ""
         self._node = node
         self._application = application
         self._audit = audit
@@ -45,15 +47,11 @@ class Monitor:
         self._on_ready: Callable[[bool], None] | None = None
         self._leader: str | None = None
         self._term = 0
+        self._recovered_at: int | None = None  # the commit index when the node's recovery ended
         self._leader_seen_at = now
         self._has_warned = False
         self._goals: dict[str, tuple[int, float]] = {}  # the index that each follower must reach, and when
         self._behind: set[str] = set()
-
-    def fail_stop(self, reason: str) -> None:
-        """Log that a graceful stop has failed, and make `rpcfw run` exit with an error."""
-        self.stop_error = reason
-        logger.error("%s", reason)
 
     def report_readiness(self, on_ready: Callable[[bool], None]) -> None:
         """Call a function with the member's readiness, now and after each change."""
@@ -61,8 +59,9 @@ class Monitor:
         on_ready(self.is_ready)
 
     def set_ready(self, is_ready: bool) -> None:
-        """Change the member's readiness."""
-        is_ready = is_ready and not self.problem
+        """Change the member's readiness. A member that has a problem or is recovering never becomes ready."""
+        self.is_available = is_ready and not self.problem
+        is_ready = self.is_available and not self.is_recovering
         if is_ready != self.is_ready:
             self.is_ready = is_ready
             if self._on_ready is not None:
@@ -75,8 +74,10 @@ class Monitor:
         return node.leader if node.role is Role.LEADER or node.silence <= 2 * self._election_ticks else None
 
     def look(self) -> None:
-        """Log a change of leader. Call this after the node has processed input."""
+        """Detect a change of leader, and the end of a recovery. Call this after the node has processed input."""
         node = self._node
+        if self.is_recovering and not node.is_recovering:
+            self._finish_recovery()
         if node.leader == self._leader and node.term == self._term:
             return
         if self._leader == node.id and node.leader != node.id:
@@ -92,6 +93,14 @@ class Monitor:
             logger.info("Raft member %s started an election for term %d", node.id, node.term)
         if node.leader is not None:
             self.set_ready(True)
+
+    def _finish_recovery(self) -> None:
+        """End the recovery once the member has applied the log that it has copied."""
+        if self._recovered_at is None:
+            self._recovered_at = self._node.commit
+        if self._application.applied >= self._recovered_at and not self._application.is_paused:
+            self.is_recovering = False
+            self.set_ready(self.is_available)
 
     def tick(self, now: float) -> None:
         """Check for a missing leader, and for followers that do not catch up."""
@@ -141,7 +150,11 @@ class Monitor:
         """The name, description and value of each metric. It is safe to read this from another thread."""
         node = self._node
         return [
-            ("ready", "1 if the member is in contact with a majority.", int(self.is_ready)),
+            (
+                "ready",
+                "1 if the member is in contact with a majority, and not recovering.",
+                int(self.is_ready),
+            ),
             ("is_leader", "1 if the member is the leader.", int(node.role is Role.LEADER)),
             ("term", "The current term, which rises with each election.", node.term),
             ("commit_index", "Index of the last committed entry.", node.commit),

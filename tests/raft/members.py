@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 
 import rpcfw
 from rpcfw.raft import Member, MemberOptions, UnknownCommand
@@ -77,6 +77,10 @@ class Cluster:
 
     def start(self, name: str, voters: Iterable[str] = ()) -> None:
         """Run a member on a host each time the host boots."""
+        self.simulation.host(name, self.program(name, voters))
+
+    def program(self, name: str, voters: Iterable[str]) -> Callable[[Host], Coroutine[None, None, None]]:
+        """Return the function that runs a member on its host."""
 
         async def main(host: Host) -> None:
             machine = self.machines[name] = Words()
@@ -108,7 +112,7 @@ class Cluster:
             except Exception as error:
                 self.ended[name] = error
 
-        self.simulation.host(name, main)
+        return main
 
     def client(self) -> rpcfw.Client:
         return rpcfw.connect(*self.addresses)

@@ -94,3 +94,19 @@ def test_a_leader_hands_over_when_it_is_asked_to_and_before_it_ends():
             assert simulation.elapsed_s - began < 1.0
 
     simulate(scenario)
+
+
+def test_concurrent_changes_take_effect_in_order():
+    async def scenario(simulation):
+        cluster = Cluster(simulation)
+        leader = cluster.members[await cluster.leader()]
+        cluster.start("n4")
+        await asyncio.sleep(0.1)
+        async with asyncio.timeout(5):
+            await asyncio.gather(
+                leader.change_members([*cluster.addresses, address("n4")]),
+                leader.change_members(cluster.addresses, [address("n4")]),
+            )
+        assert (list(leader.status.voters), leader.status.learners) == (cluster.addresses, (address("n4"),))
+
+    simulate(scenario)

@@ -4,13 +4,18 @@ import pytest
 
 from rpcfw.raft.core import AppendReply, HeartbeatReply, Options, VoteReply
 from tests.sim.raft.cluster import Cluster
-from tests.sim.raft.scenario import play
+from tests.sim.raft.scenario import play, replace_every_disk
 from tests.sim.raft.shuffle import Shuffle
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_a_cluster_under_faults_stays_correct_and_recovers(seed):
     assert len(play(seed).history) >= 2  # few where a voter is missing from the start
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_every_disk_can_be_replaced_in_turn(seed):
+    replace_every_disk(seed)
 
 
 @pytest.mark.slow

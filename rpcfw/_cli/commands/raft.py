@@ -67,9 +67,15 @@ def status(*, server: ServerOptions, timeout: TimeoutOption = 2.0, as_json: Json
 
 
 def _error_of(status: Status) -> str:
-    if status.snapshot_error and not status.problem:
+    if status.problem:
+        return status.problem
+    if status.snapshot_error:
         return f"cannot take a snapshot: {status.snapshot_error}"
-    return status.problem
+    if status.is_recovering:
+        return "recovering: not ready until it has caught up with a leader"
+    if status.applied and not status.voters:
+        return "does not know the voters; upgrade rpcfw on the leader"
+    return ""
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)

@@ -24,6 +24,7 @@ class Election:
         self._granted: dict[str, int] = {}
         self._recovering: dict[str, int] = {}
         self._not_rejected: dict[str, int] = {}
+        self._has_intact_voter = False
         if not pre_vote:
             replica.enter_term(replica.term + 1)
             replica.vote = replica.id
@@ -39,6 +40,8 @@ class Election:
 
     def count(self, voter: str, granted: bool, recovery: int) -> None:
         """Record a vote or a rejection. The voter can be this node itself."""
+        if not recovery:
+            self._has_intact_voter = True
         # A voter that restarted with empty storage may have forgotten an earlier vote. Its vote therefore counts only
         # if the election is unanimous.
         if granted and recovery:
@@ -92,9 +95,19 @@ class Election:
         if silent and configuration.reached(dict.fromkeys(replied, 1)) == 0:
             return f"a majority of the members cannot be reached; no response from {silent}"
         # All voters have replied, but those that still have their data are not a majority.
-        if not silent and recovering and configuration.reached(dict.fromkeys(voters - recovering, 1)) == 0:
+        lacks_majority = configuration.reached(dict.fromkeys(voters - recovering, 1)) == 0
+        if not silent and recovering and lacks_majority and not self._may_be_founding:
             return f"too many voters have lost their stored data: {', '.join(sorted(recovering))}"
         return ""
+
+    @property
+    def _may_be_founding(self) -> bool:
+        """Whether the voters may be recovering only because their cluster is new."""
+        log = self._replica.log
+        # No founder recovers before all have the first entry. If one has recovered, an empty log proves a loss.
+        if log.last_index == 0:
+            return not self._has_intact_voter
+        return log.is_new
 
     @property
     def lost(self) -> bool:

@@ -48,7 +48,8 @@ class Leadership:
         self._is_founding = bool(recovering) and replica.log.is_new
         self.progress: dict[str, Progress] = {}
         self._update_members()
-        self._append()
+        # The first entry repeats the membership, so that a member with an empty disk learns it from the log.
+        self._append(configuration=replica.log.configuration)
 
     # ----------------------------------------------------------------------------------------------------- time
 

@@ -63,7 +63,7 @@ class Log:
 
     @property
     def configuration_index(self) -> int:
-        """The log index of the most recent change to the cluster's membership."""
+        """The log index of the latest entry that changes or repeats the cluster's membership."""
         return self._configurations[-1][0]
 
     def may_lead(self, node: str, commit: int) -> bool:
@@ -84,7 +84,8 @@ class Log:
     def is_new(self) -> bool:
         """Whether the log has never contained a command or a membership change."""
         return not self.start_index and all(
-            entry.data is None and entry.configuration is None for entry in self._entries
+            entry.data is None and entry.configuration in (None, self.snapshot.configuration)
+            for entry in self._entries
         )
 
     def term_at(self, index: int) -> int | None:

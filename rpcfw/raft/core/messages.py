@@ -14,7 +14,7 @@ from rpcfw.raft.core.configuration import Configuration
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A log entry: a command, a new configuration, or the no-op that starts a leader's term."""
+    """A log entry: a command, a configuration or a no-op. A leader's first entry repeats the configuration."""
 
     index: int
     term: int

@@ -108,6 +108,11 @@ class Node:
         return self._replica.log
 
     @property
+    def is_recovering(self) -> bool:
+        """Whether this node may have lost its stored data, and so does not count towards a majority yet."""
+        return self._replica.is_recovering
+
+    @property
     def silence(self) -> int:
         """The number of clock ticks since this follower last received a message from a leader."""
         return self._silence

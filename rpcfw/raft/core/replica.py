@@ -50,6 +50,11 @@ class Replica:
         """Whether the current term, vote and recovery number are on disk."""
         return self._matches(self._synced)
 
+    @property
+    def is_recovering(self) -> bool:
+        """Whether the node is recovering, or would be after a crash."""
+        return bool(self.recovery or self._synced.recovery)
+
     def _matches(self, state: HardState) -> bool:
         return self.term == state.term and self.vote == state.vote and self.recovery == state.recovery
 

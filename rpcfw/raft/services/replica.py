@@ -293,7 +293,7 @@ class Replica:
                 raise
             index = await self._forward(redirect, lambda leader: leader.read_index())
         while application.applied < index or application.is_paused:
-            if not driver.monitor.is_ready or driver.node.leader is None:
+            if not driver.monitor.is_available or driver.node.leader is None:
                 raise rpcfw.Redirect(None, f"{driver.node.id} is not catching up", retry_after_s=_REDIRECT_S)
             await asyncio.sleep(_CATCH_UP_S)
 

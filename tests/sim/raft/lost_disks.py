@@ -14,7 +14,7 @@ Disks: TypeAlias = Mapping[str, tuple[Disk, Iterable[Ready]]]
 
 def may_be_lost(node: str, disks: Disks) -> bool:
     """Return whether enough other disks are intact for this one to be replaced."""
-    lost = {node, *(name for name, (disk, _) in disks.items() if _is_recovering(disk))}
+    lost = {node, *(name for name, (disk, _) in disks.items() if is_recovering(disk))}
     groups = {group for found in _configurations(disks) for group in (found.voters, found.outgoing)}
     return all(len(lost.intersection(group)) * 2 <= len(group) for group in groups)
 
@@ -22,10 +22,11 @@ def may_be_lost(node: str, disks: Disks) -> bool:
 def may_vote(voters: Iterable[str], disks: Disks) -> bool:
     """Return whether these nodes may become the voters: fewer than half may be recovering."""
     chosen = [*voters]
-    return sum(_is_recovering(disks[voter][0]) for voter in chosen) * 2 < len(chosen)
+    return sum(is_recovering(disks[voter][0]) for voter in chosen) * 2 < len(chosen)
 
 
-def _is_recovering(disk: Disk) -> bool:
+def is_recovering(disk: Disk) -> bool:
+    """Return whether a node that starts from this disk does not count towards a majority."""
     return disk.hard_state.recovery != 0 or not disk.hard_state.term
 
 

@@ -1,7 +1,8 @@
 """Raft's core under faults, with many seeds: `make sim-consensus`.
 
 Each seed is a cluster of 3, 5 or 7 nodes. The paper's safety properties are checked after every step. At the end,
-the cluster must recover in time and the history must be linearizable. `Shuffle` then runs without a clock.
+the cluster must recover in time and the history must be linearizable. `Shuffle` then runs without a clock, and another
+cluster has every disk replaced in turn.
 
 `python -m tests.sim.raft.scenario SEED` prints the events of a seed up to its failure.
 """
@@ -11,11 +12,13 @@ from __future__ import annotations
 import random
 import sys
 
-from rpcfw.raft.core import Options
+from examples.consensus.replay.disk import Disk
+from rpcfw.raft.core import Options, Stored
 from rpcfw.testing import Simulation, check_kv
 from tests.sim.raft.clients import KEYS, Clients
 from tests.sim.raft.cluster import TICK_S, Cluster, Member
 from tests.sim.raft.faults import CLOCK_RATIO, Faults
+from tests.sim.raft.lost_disks import is_recovering
 from tests.sim.raft.shuffle import Shuffle
 
 FAULTS_S = 10.0
@@ -27,6 +30,7 @@ async def scenario(simulation: Simulation) -> None:
     """Run one seed."""
     play(simulation.seed)
     Shuffle(simulation.seed).play()
+    replace_every_disk(simulation.seed)
 
 
 def play(seed: int, story: list[str] | None = None) -> Clients:
@@ -52,6 +56,39 @@ def play(seed: int, story: list[str] | None = None) -> Clients:
     verdict = check_kv(clients.history)
     assert verdict, str(verdict)
     return clients
+
+
+def replace_every_disk(seed: int, story: list[str] | None = None) -> None:
+    """Replace each disk under load, as soon as the previous node has recovered. The membership never changes."""
+    rng = random.Random(f"{seed}/disks")
+    names = [f"n{number + 1}" for number in range(rng.choice((3, 3, 5)))]
+    options = Options(max_batch_bytes=rng.choice((200, 256 * 1024)), snapshot_ticks=30)
+    cluster = Cluster(seed, names, options)
+    cluster.story = story
+    cluster.loss = cluster.repeats = rng.choice((0.0, 0.05))
+    clients = Clients(cluster, count=2, pause_s=0.1)
+
+    def wait_for_disks() -> None:
+        end = cluster.now + RECOVERED_WITHIN * options.election_ticks * TICK_S
+        disks = [member.disk for member in cluster.members.values()]
+        assert cluster.run(end, lambda: not any(map(is_recovering, disks))), describe(cluster)
+
+    wait_for_disks()
+    for name in rng.sample(names, len(names)):
+        member = cluster.members[name]
+        cluster.run(cluster.now + rng.choice((0.0, 0.5)))
+        member.crash()
+        cluster.note(f"the disk of {name} is replaced")
+        member.disk = Disk(rng.choice((Stored(), Stored(), Stored.first(*names))))
+        member.start()
+        wait_for_disks()
+        assert member.node.log.configuration.voters == tuple(names), describe(cluster)
+    clients.is_open = False
+    cluster.loss = cluster.repeats = 0.0
+    for key in KEYS:
+        read_at_last(cluster, clients, key)
+    verdict = check_kv(clients.history)
+    assert verdict, str(verdict)
 
 
 def read_at_last(cluster: Cluster, clients: Clients, key: str) -> None:
@@ -95,6 +132,7 @@ def main(seed: int) -> None:
     story: list[str] = []
     try:
         play(seed, story)
+        replace_every_disk(seed, story)
     finally:
         print("\n".join(story))
 

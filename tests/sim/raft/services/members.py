@@ -9,6 +9,7 @@ import logging
 
 import rpcfw
 from rpcfw import raft
+from rpcfw.health import Health, Status
 from rpcfw.testing import Host, SimStorage, Simulation
 from tests.sim.raft.services.tickets import Build, service_of
 
@@ -47,11 +48,11 @@ class Member:
         """Whether the server is starting or serving."""
         return self._running is not None and not self._running.done() and not self._stopping.is_set()
 
-    def start(self) -> None:
-        """Start the server."""
+    def start(self, *, join: bool = False) -> None:
+        """Start the server, with its original peers unless `join` is set."""
         self._note(f"starts {self.build}")
         self.exit, self._stopping = None, asyncio.Event()
-        self._running = self._host.run(self._serve)
+        self._running = self._host.run(lambda host: self._serve(host, join))
 
     def kill(self) -> None:
         """Cut the power, which is `kill -9` and the loss of unsynced data."""
@@ -105,11 +106,18 @@ class Member:
                 return await client.stub(raft.Admin).status()
         return None
 
+    async def is_ready(self) -> bool:
+        """Return whether the member passes its health check."""
+        with contextlib.suppress(rpcfw.RpcError):
+            async with self.connect() as client:
+                return await client.stub(Health).check() is Status.SERVING
+        return False
+
     def connect(self) -> rpcfw.Client:
         """Return a client that calls only this member, and only once."""
         return rpcfw.connect(self.address, retry=None, timeout_s=0.4)
 
-    async def _serve(self, host: Host) -> None:
+    async def _serve(self, host: Host, join: bool) -> None:
         async def close_on_request() -> None:
             await self._stopping.wait()
             with contextlib.suppress(Exception):  # `wait_closed` raises it too
@@ -120,7 +128,8 @@ class Member:
                 service_of(self.build),
                 self.address,
                 data=SimStorage(host.disk),
-                peers=self._peers,
+                peers=() if join else self._peers,
+                join=join,
                 options=self._options,
                 listen="tcp://0.0.0.0:7000",
                 limits=_LIMITS,

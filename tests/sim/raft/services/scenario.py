@@ -30,6 +30,8 @@ INCIDENTS = ("restart", "minority", "leader", "split", "default", "logic", "fiel
 COMPARE_STATE_S = 0.3
 PATIENCE_S = 6.0
 """The virtual time that a cluster without faults has to detect a difference, or to recover."""
+_DISKS_EVERY = 2
+"""One in this many seeds also replaces every disk, if it has several members."""
 _EPOCH_S = 1_800_000_000
 
 
@@ -154,6 +156,19 @@ class Run:
             if member is not damaged:
                 member.start()
         await self._replace_outvoted()
+
+    async def disks(self) -> None:
+        """Replace every disk in turn, as an orchestrator does: it only waits for the health checks."""
+        for member in self._rng.sample(self._members, len(self._members)):
+            for each in self._members:
+                await self._until(each.is_ready, f"{each} does not become ready")
+            await member.stop(gracefully=self._rng.random() < 0.5)
+            member.replace(member.build)
+            member.start(join=self._rng.random() < 0.7)
+        await self._expect_health()
+        for member in self._members:
+            status = await self._until(member.status, f"{member} has no status")
+            assert len(status.voters) == len(self._members), f"{member} does not know the voters"
 
     async def _diverge(self, quirk: str, affected: list[Member]) -> None:
         logger.info("%s on %s", quirk, affected)
@@ -315,6 +330,8 @@ async def scenario(simulation: Simulation) -> int:
     names = [
         f"n{number + 1}" for number in range(rng.choice((3, 3, 3, 5) if needs_peers else (1, 1, 3, 3, 5)))
     ]
+    if len(names) > 1 and simulation.seed % _DISKS_EVERY == 0:
+        incidents.insert(rng.randrange(len(incidents) + 1), "disks")
     options = raft.MemberOptions(
         Options(snapshot_ticks=50),
         compact_after_bytes=rng.choice((500, 3000, 1_000_000)),
