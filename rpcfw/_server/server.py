@@ -47,6 +47,7 @@ from rpcfw._server.executors import Executors
 from rpcfw._server.lifespan import PATIENCE_S, Lifespan, Lifespans, sources_of
 from rpcfw._server.ports import check_grpc_ports, hide_disabled_reflection, listenable
 from rpcfw._server.processes.process_calls import start_pool
+from rpcfw._server.raft_services import RaftMonitor, RaftService
 from rpcfw._server.readiness import check_readiness, polling
 from rpcfw._server.references.objects import ExportedObjects
 from rpcfw._server.references.table import References
@@ -404,13 +405,12 @@ class Server:
                     logger.error("the lifespan failed during shutdown", exc_info=problem)
             raise
 
-    def _raft_monitors(self) -> list[Any]:
+    def _raft_monitors(self) -> list[RaftMonitor]:
         """Return the monitors of the running Raft members that this server serves.
 
-        Readiness, telemetry and `rpcfw run` use them. `rpcfw.raft` is a higher layer, so its services are recognized by
-        an attribute instead of by their class.
+        Readiness, telemetry and `rpcfw run` use them.
         """
-        services = (each for each in self.implementations if hasattr(type(each), "_raft_monitor"))
+        services = (each for each in self.implementations if inherits(each, RaftService))
         return [monitor for each in services if (monitor := each._raft_monitor) is not None]
 
     def _check_not_ended(self) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 import rpcfw
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.core import Entry, Node, ReadIndex, Snapshot, StateReport
-from rpcfw.raft.machine import Diverged, StateMachine, UnknownCommand
+from rpcfw.raft.machine import Diverged, SelfCheckingMachine, StateMachine, UnknownCommand
 from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.pending_reads import PendingReads
 from rpcfw.raft.proposals import Proposals
@@ -95,7 +95,7 @@ class Application:
         # The clock of uvloop stands still during a callback, and a simulation must not depend on real time.
         # Only simulated loops have `new_rng`.
         self.clock = loop.time if hasattr(loop, "new_rng") else time.monotonic
-        self._is_service = hasattr(machine, "__rpcfw_service_machine__")
+        self._is_service = isinstance(machine, SelfCheckingMachine)
         self._nonfatal_errors: tuple[type[Exception], ...]
         if self._is_service:
             # The machine of a `@replicated` service returns a command's error as a value, so any exception is fatal.

@@ -61,3 +61,7 @@ class StateMachine(Protocol):
     def load(self, state: bytes) -> None:
         """Replace the current state with a snapshot returned by `save`."""
         ...
+
+
+class SelfCheckingMachine:
+    """A state machine that verifies its own snapshots and state, and returns a command's error as a value."""

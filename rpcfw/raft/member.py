@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, Self
 
 import rpcfw
 from rpcfw._core.text.logs import get_logger
+from rpcfw._server.raft_services import RaftService
 from rpcfw.raft import membership
 from rpcfw.raft.admission import Admission
 from rpcfw.raft.contract import Peer, PeerReply
@@ -27,7 +28,7 @@ from rpcfw.raft.core import (
 )
 from rpcfw.raft.driver import Driver
 from rpcfw.raft.identity import Identity, load_backup_digest, open_journal
-from rpcfw.raft.machine import StateMachine
+from rpcfw.raft.machine import SelfCheckingMachine, StateMachine
 from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.monitor import Monitor
 from rpcfw.raft.peers import Peers
@@ -268,7 +269,7 @@ class Member:
             if state is not None:
                 self._machine.load(state)
             # The machine of a `@replicated` service has already tested its initial state (see `Attributes`).
-            if not getattr(self._machine, "__rpcfw_service_machine__", False):
+            if not isinstance(self._machine, SelfCheckingMachine):
                 _check_snapshots(self._machine)
             # A simulated loop provides seeded generators.
             make_rng = getattr(asyncio.get_running_loop(), "new_rng", random.Random)
@@ -330,7 +331,7 @@ class Member:
         self._driver.fail(error)
 
 
-class PeerService(Peer):
+class PeerService(Peer, RaftService):
     """Receives RPC calls from the other cluster members and passes them to the local Raft node."""
 
     def __init__(self, member: Member) -> None:
@@ -338,11 +339,7 @@ class PeerService(Peer):
 
     @property
     def _raft_monitor(self) -> Monitor | None:
-        """The member's monitor, or None before the member has started.
-
-        `Server` cannot import this package, so it looks for this attribute on its services to get their readiness and
-        metrics.
-        """
+        """The member's monitor, or None before the member has started."""
         parts = self._member._parts
         return None if parts is None else parts.driver.monitor
 

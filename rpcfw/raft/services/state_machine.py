@@ -35,7 +35,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree.stored import annotations_in
 from rpcfw.raft.core import Entry
 from rpcfw.raft.core.log import Log
-from rpcfw.raft.machine import UnknownCommand
+from rpcfw.raft.machine import SelfCheckingMachine, UnknownCommand
 from rpcfw.raft.services.arguments import DIGEST, Command, decode_arguments, decode_names, with_note
 from rpcfw.raft.services.attributes import Attributes
 from rpcfw.raft.services.clock import STEP_S, LogClock
@@ -122,7 +122,7 @@ _decode_control = msgspec.msgpack.Decoder(RecordChecksums | CompareState).decode
 _decode_command = msgspec.msgpack.Decoder(Command).decode
 
 
-class ServiceMachine:
+class ServiceMachine(SelfCheckingMachine):
     """Applies log entries to an instance of a replicated service.
 
     Args:
@@ -140,9 +140,6 @@ class ServiceMachine:
         upcoming: the entries that will be applied next.
         on_load: called after a snapshot has replaced the state.
     """
-
-    # `Member` and `Application` recognize this class by the attribute, and skip checks that a service does itself.
-    __rpcfw_service_machine__ = True
 
     def __init__(self, cls: type, *, verifies: bool = True, has_callers: bool = True) -> None:
         self.attributes = Attributes(cls)
