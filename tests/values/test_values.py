@@ -17,7 +17,7 @@ from tests.values.differences import DIFFERENCES
 @pytest.mark.long_cases
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("core", ["default", "plain"])
-@pytest.mark.parametrize("examples", [88, pytest.param(320, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("examples", [120, pytest.param(320, marks=pytest.mark.slow)])
 def test_a_value_arrives_unchanged_or_is_rejected_clearly(core, examples):
     first = 2 * examples + (examples if core == "plain" else 0)  # each case has its own examples
     setting = {"RPCFW_CORE": "plain"} if core == "plain" else {}  # a process cannot change its core
