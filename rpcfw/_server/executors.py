@@ -166,7 +166,10 @@ class Executors:
         return self.processes(), self._max_processes
 
     async def run_in_process(
-        self, next_work: Callable[[Any], Callable[[int], Any] | None], deadline: float
+        self,
+        next_work: Callable[[Any], Callable[[int], Any] | None],
+        deadline: float,
+        on_abandoned: Callable[[asyncio.Future[Any]], None],
     ) -> Any:
         """Run the steps of a call in the pool, and return the last result. Raises BrokenExecutor if a process dies.
 
@@ -176,6 +179,8 @@ class Executors:
 
         All steps share one slot. An executor cannot cancel its queued work, so each step receives the slot, and must
         check it with `worker.is_abandoned`. `deadline` is on the event loop's clock.
+
+        A cancelled call does not wait for its current step, and passes that step's future to `on_abandoned`.
         """
         await self._slot_semaphore.acquire()
         slot = self._free_slots.pop()
@@ -201,6 +206,7 @@ class Executors:
                 # The call was cancelled. A deadline in the past makes the process skip it if it has not started.
                 self._deadlines[slot] = 0.0
                 future.add_done_callback(release)
+                on_abandoned(future)
 
     def _submit(self, work: Callable[[int], Any], slot: int) -> asyncio.Future[Any]:
         def finish(done: asyncio.Future[Any]) -> None:

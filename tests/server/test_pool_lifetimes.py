@@ -110,8 +110,10 @@ async def test_pool_calls_that_ended_while_waiting_never_start(behind, folder):
         waiting = [asyncio.ensure_future(stub.touch(unused)) for _ in range(5)]
         await until(lambda: server.running >= 6)
         await asyncio.gather(*map(abandon, [first, *waiting]))
-        await until(lambda: not server.running)
+        # The two calls that the pool has received count until its process has finished or skipped them.
+        await until(lambda: server.running == 2 and not any(server._executors._deadlines))
         (folder / "gate").touch()
+        await until(lambda: not server.running)
         await asyncio.gather(*(stub.touch(str(folder / "used")) for _ in range(10)))
     assert not (folder / "unused").exists()
 

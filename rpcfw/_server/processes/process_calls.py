@@ -26,6 +26,7 @@ from rpcfw._core.interface import MethodSpec, implemented_spec, specs_of
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.principal import Principal, acting_for
 from rpcfw._core.result_copy import decode_copy, encode_copy
+from rpcfw._core.results import context_of
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._protocols import dispatcher as _dispatcher  # noqa: F401  # loads the package before its submodule
@@ -166,8 +167,9 @@ async def _in_process(
             )
         return functools.partial(_run_in_process, step_target, data, limits)
 
+    on_abandoned = functools.partial(_count_as_running, call)
     try:
-        return cast(_Outcome, await executors.run_in_process(next_work, deadline))
+        return cast(_Outcome, await executors.run_in_process(next_work, deadline, on_abandoned))
     except BrokenExecutor as error:
         message = (
             f"{path}: a worker process terminated unexpectedly. It may have been killed, run out of memory or "
@@ -175,6 +177,23 @@ async def _in_process(
             "next call starts a new process pool"
         )
         raise internal(RpcError(Code.UNAVAILABLE, message, {"outcome": "unknown"})) from error
+
+
+def _count_as_running(call: Call, work: asyncio.Future[Any]) -> None:
+    """Count the work of a cancelled call toward `max_running` until it ends.
+
+    If the handler waited for the work instead, an HTTP caller would get no response at its deadline.
+    """
+    if (context := context_of(call)) is None:
+        return
+    _, dispatcher = context.locate()
+
+    def release(_: object) -> None:
+        dispatcher.running -= 1
+
+    if dispatcher is not None:
+        dispatcher.running += 1
+        work.add_done_callback(release)
 
 
 class _CallTarget(NamedTuple):
