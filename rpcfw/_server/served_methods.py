@@ -25,6 +25,7 @@ from rpcfw._server.executors import Executors
 from rpcfw._server.processes.worker_state import check_start_hooks
 from rpcfw._server.skeleton import handlers_of
 from rpcfw.errors import InterfaceError
+from rpcfw.health import HEALTH
 from rpcfw.middleware import ErrorCodes, IdempotencyCache, RateLimit
 from rpcfw.middleware.scope import _Scoped
 
@@ -96,6 +97,8 @@ def serve_methods(
         for method, handler in handlers_of(implementation, spec, executors).items():
             _check_rate_limits(middleware, method)
             own = guarding_replays(middleware, method, guard_handler(implementation, method, executors))
+            if spec.name == HEALTH:  # a busy server must still pass its health checks
+                own = [wrap for wrap in own if not isinstance(wrap, RateLimit)]
             entry = ServedMethod(codec_of(method), handler, own)
             methods[method.name] = MethodEntry(len(entries), method.fingerprint, method.places)
             by_name[method.path] = entry

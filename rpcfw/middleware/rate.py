@@ -23,6 +23,8 @@ class RateLimit:
     Calls over the limit are rejected with `RESOURCE_EXHAUSTED` and `executed=False`. The error details contain
     `retry_after_s`, the time until the next call is allowed, which `Retry` respects.
 
+    On a server, health checks are exempt. To limit them, use ``only_for(rpcfw.Health, RateLimit(...))``.
+
     Args:
         rate_per_s: The average number of calls per second. Must be positive.
         burst: The maximum burst size. Defaults to `rate_per_s`, with a minimum of 1.
