@@ -197,3 +197,16 @@ def test_openapi_lists_the_statuses_and_media_types():
     assert [*responses["/answer"]] == ["200", "201", "304", "404", "4XX", "5XX"]
     assert "content" not in responses["/answer"]["304"] | responses["/go"]["307"]
     assert responses["/text"]["200"]["content"] == {"text/csv": {"schema": {"type": "string"}}}
+
+
+@pytest.mark.parametrize(
+    ("result", "has_body"), [(None, False), (int | None, False), (int, True), (int | str, True)]
+)
+def test_a_redirect_is_documented_with_a_body_unless_its_result_can_be_none(result, has_body):
+    @rpcfw.service
+    class Links:
+        @http.get("/link", status=303)
+        async def follow(self) -> result: ...
+
+    response = http.openapi(Links)["paths"]["/link"]["get"]["responses"]["303"]
+    assert ("content" in response) == has_body

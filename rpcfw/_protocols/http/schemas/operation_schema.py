@@ -189,10 +189,8 @@ def _responses(operation: HttpOperation, schemas: Schemas, hook: ErrorFormat | N
 
 def _result(operation: HttpOperation, status: int, schemas: Schemas, hook: ErrorFormat | None) -> Json:
     method = operation.method
-    # The server sends a redirect without a body if the result is None. A union without None, such as `A | B`, is
-    # documented in the same way, although its redirect has a body.
-    is_none_or_union = node_of(method.result).inner not in members_of(method.result)
-    if status in WITHOUT_BODY or (300 <= status <= 399 and is_none_or_union):
+    # The server sends a redirect without a body if the result is None.
+    if status in WITHOUT_BODY or (300 <= status <= 399 and node_of(method.result).is_nullable):
         return {"description": "The call succeeded."}
     if media_type := operation.result.media_type.partition(";")[0].strip():
         if media_type.startswith("text/"):
