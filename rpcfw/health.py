@@ -13,8 +13,9 @@ import enum
 from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
-from rpcfw._core.call import current_call
+from rpcfw._core.call import current_call, serving
 from rpcfw._core.interface import idempotent, local, service
+from rpcfw._core.results import context_of
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.runtime.running_loop import running_loop
 from rpcfw._imports import _keeper
@@ -73,9 +74,10 @@ class Health:
         Fails with NOT_FOUND if the service is unknown.
         """
         status = self.status(service)
-        if status is Status.SERVICE_UNKNOWN:
+        hidden = _hidden_from_caller()
+        if status is Status.SERVICE_UNKNOWN or service in hidden:
             raise RpcError(
-                Code.NOT_FOUND, f"unknown service {service!r}; available services: {self._known()}"
+                Code.NOT_FOUND, f"unknown service {service!r}; available services: {self._known(hidden)}"
             )
         return status
 
@@ -91,6 +93,7 @@ class Health:
                 f"too many open health watch streams (limit: {self._max_watches:,}); poll with check() instead",
                 executed=False,
             )
+        is_hidden = service in _hidden_from_caller()
         self._watches += 1
         # A remote watch has its own limit and adds no load, so it does not count as one of the server's running calls.
         # If the program calls this method directly, there is no such call to subtract.
@@ -103,7 +106,7 @@ class Health:
         try:
             last_sent: Status | None = None
             while True:
-                status = self.status(service)
+                status = Status.SERVICE_UNKNOWN if is_hidden else self.status(service)
                 if status is not last_sent:
                     last_sent = status
                     yield status
@@ -216,8 +219,14 @@ class Health:
         looks_like_service = last[:1].isupper() or difflib.get_close_matches(last.lower(), known, cutoff=0.8)
         return is_standard or not looks_like_service
 
-    def _known(self) -> str:
-        return ", ".join(sorted(self._statuses)) or "none"
+    def _known(self, hidden: Iterable[str] = ()) -> str:
+        return ", ".join(sorted(self._statuses.keys() - hidden)) or "none"
+
+
+def _hidden_from_caller() -> frozenset[str]:
+    """Return the services that `expose` hides from the current call, if that is a remote health check."""
+    context = context_of(serving())
+    return frozenset() if context is None else context._hidden_services()
 
 
 _keeper.keep(__name__)  # restores this module if a test resets `sys.modules`

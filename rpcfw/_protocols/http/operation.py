@@ -31,6 +31,7 @@ class HttpOperation:
             all `parameters`.
         is_proto: Whether the rule uses protobuf's JSON. Descriptors then define the query string and the bodies.
         cancel_on_disconnect: The argument of `Http` with this name.
+        hidden_services: For a health check, the services that `expose` omits.
     """
 
     method: MethodSpec
@@ -47,6 +48,7 @@ class HttpOperation:
     bind: Callable[[tuple[Any, ...]], Any] | None = None
     is_proto: bool = False
     cancel_on_disconnect: bool = True
+    hidden_services: frozenset[str] = frozenset()
 
     @property
     def in_body(self) -> tuple[Parameter, ...]:

@@ -25,11 +25,15 @@ from rpcfw._protocols.http.gateway import HttpGateway
 from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
-from rpcfw._protocols.http.policies.exposure import exposed_specs
+from rpcfw._protocols.http.policies.exposure import exposed_specs, hidden_services
 from rpcfw._protocols.http.routing.routes import SKIPPED_ROUTES, operations_of
 from rpcfw._protocols.http.schemas.document import DocumentOptions, OperationNamer, chosen_ids, document_of
 from rpcfw._protocols.http.schemas.security import checked_schemes
 from rpcfw.errors import InterfaceError
+from rpcfw.health import HEALTH
+
+_BETWEEN_RAFT_MEMBERS = ("raft.Peer", "raft.Replica")
+"""The services that the OpenAPI document omits, unless `expose` lists them."""
 
 
 class Http(HttpProtocol):
@@ -160,6 +164,9 @@ class Http(HttpProtocol):
     def _operations(self, method: MethodSpec) -> list[HttpOperation]:
         operations = operations_of(method, self._proto_json) if self.exposes(method) else ()
         served = [each for each in operations if each.is_rest or not self.rest_only]
+        if method.service == HEALTH:
+            hidden = hidden_services(self._host.specs, self._specs)
+            served = [dataclasses.replace(each, hidden_services=hidden) for each in served]
         if self._cancel_on_disconnect:
             return served
         return [dataclasses.replace(each, cancel_on_disconnect=False) for each in served]
@@ -168,6 +175,8 @@ class Http(HttpProtocol):
         self, specs: Sequence[ServiceSpec], middleware: Sequence[Any], title: str | None = None
     ) -> dict[str, Any]:
         options = dataclasses.replace(self._document_options, title=title or self._document_options.title)
+        if self._expose is None:
+            specs = [spec for spec in specs if spec.name not in _BETWEEN_RAFT_MEMBERS]
         return document_of(exposed_specs(specs, self._expose), middleware, options)
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:

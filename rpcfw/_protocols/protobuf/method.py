@@ -66,9 +66,11 @@ class ProtoMethod:
         encode_result: Encodes the result, or an item of the server stream.
         decode_result: Returns the result, or an item of the server stream.
         described: The codec for callers that send `model_fields.HEADER`, or None if replies do not need it.
+        hidden_services: For a health check, the services that `expose` omits.
     """
 
     described: ProtoMethod | None = None
+    hidden_services: frozenset[str] = frozenset()
     _errors: dict[type[Exception], tuple[str, Codec]] | None = None
     # The descriptors for JSON. They stay None in subclasses that skip `__init__` and do not set them.
     _request: Any = None

@@ -19,6 +19,8 @@ from rpcfw.generic import services_of
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache, RateLimit
+from rpcfw.raft.contract import Peer
+from rpcfw.raft.services.replica import Replica
 from rpcfw.transactions._branches import branches_of
 from tests.protocols.http import raw
 
@@ -75,6 +77,12 @@ async def test_only_exposed_methods_are_served_and_listed(expose, expected, rest
                 assert (await web.post(path)).is_success == (path in documented) == (is_exposed and exists)
             connect = await web.post(f"/shop.{service}/{name.title()}", json={})
             assert connect.is_success == (f"'{name}'" in reflected) == is_exposed
+
+
+def test_the_calls_between_raft_members_are_only_documented_if_exposed_by_name():
+    paths = http.openapi(Admin, Peer, Replica, rpcfw.raft.Admin)["paths"]
+    assert {path.split("/")[1] for path in paths} == {"shop.Admin", "raft.Admin"}
+    assert "/raft.Peer/heartbeat" in http.openapi(Peer, http=Http(expose=[Peer]))["paths"]
 
 
 def test_a_transaction_step_is_exposed_only_by_name():

@@ -21,6 +21,7 @@ from rpcfw._protocols.dispatcher.host import Host
 from rpcfw._protocols.grpc.server.calls import GrpcCall
 from rpcfw._protocols.grpc.server.reflection import FileIndex
 from rpcfw._protocols.grpc.server.standard_files import HEALTH, POOL, REFLECTIONS
+from rpcfw._protocols.http.policies.exposure import hidden_services
 from rpcfw._protocols.protobuf.method import ProtoMethod
 
 
@@ -43,7 +44,7 @@ def standard_routes(
     methods = host.dispatcher.methods
     taken = {codec.descriptor.containing_service.full_name for codec in codecs}
     services = [name for name in (HEALTH, *REFLECTIONS) if name not in taken]
-    hidden = {spec.name for spec in host.specs} - {spec.name for spec in specs}
+    hidden = hidden_services(host.specs, specs)
 
     def statuses(_: object) -> dict[str, Any]:
         # The empty name means the whole server. `_custom` has the names that are not services, such as "liveness".
@@ -60,6 +61,8 @@ def standard_routes(
             # List runs `check("")` only so that middleware applies. `statuses` ignores the result.
             GrpcRoute(check, _Adapter(f"{HEALTH}.List", lambda _: ("",), statuses)),
         ]
+        for route in routes:
+            route.codec.hidden_services = hidden
     if reflection:
         # Without `expose`, `specs` is the server's own list, and reflection hides nothing.
         files = FileIndex(specs, None if specs is host.specs else {codec.path for codec in codecs})

@@ -35,6 +35,11 @@ def exposed_specs(specs: Sequence[ServiceSpec], expose: Sequence[str | type] | N
     ]
 
 
+def hidden_services(specs: Sequence[ServiceSpec], exposed: Sequence[ServiceSpec]) -> frozenset[str]:
+    """Return the names of the services that have no exposed method."""
+    return frozenset(spec.name for spec in specs) - {spec.name for spec in exposed}
+
+
 def _selected(entry: str | type, methods: Sequence[MethodSpec], public: list[str]) -> list[MethodSpec]:
     services = [spec.name for spec in specs_of(entry)] if isinstance(entry, type) else [entry]
     if members := [each for each in methods if each.service in (public if entry == "*" else services)]:
