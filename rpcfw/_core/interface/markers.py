@@ -62,6 +62,20 @@ class Marker:
     schema_name: ClassVar[str] = ""
     middleware: ClassVar[str] = ""
 
+    _is_enforced = False
+    """Whether the marker changes how a method is served although it needs no middleware, as an HTTP route does."""
+    _is_internal = False
+    """Whether only a transaction calls the method, so that exposing its service does not expose it."""
+    _is_read = False
+    """Whether the method changes no state."""
+    _reports_outages = False
+    """Whether the error for an undeclared exception says if the cause was a timeout or a lost connection."""
+
+    @property
+    def _is_for_stubs(self) -> bool:
+        """Whether the marker changes how a client sends the call, so that it must be on the interface."""
+        return False
+
     def __init_subclass__(
         cls, *, schema_name: str | None = None, middleware: str | None = None, **kwargs: Any
     ) -> None:
@@ -319,6 +333,11 @@ def record_remote(cls: type, attribute: str) -> None:
     _remote.setdefault(cls, set()).add(attribute)
 
 
+def is_service(cls: object) -> bool:
+    """Return whether a class or one of its bases is decorated with `@service`."""
+    return hasattr(cls, SERVICE_ATTRIBUTE)
+
+
 def is_served(cls: type) -> bool:
     """Return whether a server has been created for an instance of a class."""
     return cls in _remote
@@ -342,8 +361,7 @@ def is_remote(cls: type, function: Any) -> bool:
 
 def is_enforced(marker: Marker) -> bool:
     """Return whether a marker changes how a method is served, as opposed to holding data for the user's tools."""
-    # rpcfw sets `_is_enforced` on its markers that need no middleware, such as HTTP routes and MCP tools.
-    return bool(marker.middleware) or hasattr(marker, "_is_enforced")
+    return bool(marker.middleware) or marker._is_enforced
 
 
 def unconsumed(member: Any) -> list[Marker]:

@@ -100,8 +100,7 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
         "%s failed: %s: %s%s", codec.path, type(error).__name__, error, how_to_declare(error), exc_info=error
     )
     # The caller of a saga step needs to know whether the failure was a timeout or a lost connection.
-    # The markers of steps set this attribute (`transactions/_markers.py`).
-    is_step = any(hasattr(marker, "_reports_outages") for marker in codec.spec.markers)
+    is_step = any(marker._reports_outages for marker in codec.spec.markers)
     details = outage_details(error) if is_step else {}
     if not dev:
         message = f"{codec.path} failed with {type(error).__name__}{UNDECLARED}"

@@ -107,16 +107,12 @@ class Tool:
 def _check_method(spec: MethodSpec) -> None:
     if spec.kind.streams_in:
         raise TypeError("it takes a stream")
-    # The markers of transaction steps have this attribute. Their package is in a higher layer, and cannot be imported.
-    if any(hasattr(each, "_is_internal") for each in spec.markers):
+    if any(each._is_internal for each in spec.markers):
         raise TypeError("only a transaction can call it")
 
 
 def _hints(spec: MethodSpec, marker: ToolMarker) -> Json:
-    # `_is_read` identifies the marker `@rpcfw.raft.reads`.
-    is_read = any(
-        each.verb == "GET" if isinstance(each, Route) else hasattr(each, "_is_read") for each in spec.markers
-    )
+    is_read = any(each.verb == "GET" if isinstance(each, Route) else each._is_read for each in spec.markers)
     hints: Json = {}
     if is_read and not marker.destructive:
         hints["readOnlyHint"] = True

@@ -181,7 +181,7 @@ def _report_replaced(spec: ServiceSpec, method: MethodSpec, markers: Sequence[Ma
     where = f"{cls.__name__}.{name}"
     # Some markers, such as those of transaction steps, also change how a client sends the call.
     for each in markers:
-        if getattr(each, "_is_for_stubs", False) and method.marker(type(each)) is None:
+        if each._is_for_stubs and method.marker(type(each)) is None:
             logger.warning("%s has %r, which stubs cannot see; put it on the interface", where, each)
     # A marker of the implementation replaces the interface's marker of the same type. The interface's markers include
     # those of the nearest class that declares the method as abstract, which is `bases[0]`.

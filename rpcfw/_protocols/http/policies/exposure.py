@@ -43,7 +43,7 @@ def hidden_services(specs: Sequence[ServiceSpec], exposed: Sequence[ServiceSpec]
 def _selected(entry: str | type, methods: Sequence[MethodSpec], public: list[str]) -> list[MethodSpec]:
     services = [spec.name for spec in specs_of(entry)] if isinstance(entry, type) else [entry]
     if members := [each for each in methods if each.service in (public if entry == "*" else services)]:
-        # Selecting a service does not select its transaction steps, whose markers have `_is_internal`.
-        return [each for each in members if not any(hasattr(one, "_is_internal") for one in each.markers)]
+        # Selecting a service does not select its transaction steps.
+        return [each for each in members if not any(one._is_internal for one in each.markers)]
     path = find_method(str(entry), (each.path for each in methods))
     return [each for each in methods if each.path == path]
