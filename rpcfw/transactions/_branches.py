@@ -10,6 +10,7 @@ import msgspec
 
 from rpcfw._core.call import Handler, Middleware, chain, current_call
 from rpcfw._core.interface import MethodSpec, method, service, spec_of
+from rpcfw._core.interface.hooks import InternalService
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.auth import login
@@ -22,11 +23,8 @@ from rpcfw.transactions._store import describe
 _logger = get_logger("rpcfw.transactions")
 
 
-class Branches:
+class Branches(InternalService):
     """Completes or undoes steps. Only coordinators should call this service."""
-
-    # In the `expose` option of HTTP and gRPC, "*" does not select this service. The option must list its name.
-    _is_internal = True
 
     def __init__(self, participant: Participant, role: str | None) -> None:
         self._participant, self._role = participant, role

@@ -17,6 +17,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 
 from rpcfw._core.custom_types import MessageType
 from rpcfw._core.interface import MethodSpec, Schema, ServiceSpec
+from rpcfw._core.interface.hooks import is_reserved
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.text.method_names import pascal_case
 from rpcfw._core.text.module_files import LOCK_SUFFIX, lock_path
@@ -141,11 +142,6 @@ def _is_message(node: Node) -> bool:
     return isinstance(node, Custom) and isinstance(node.conversion, MessageType)
 
 
-def _is_reserved(service: ServiceSpec) -> bool:
-    """Return whether rpcfw itself declares a service, so that an application cannot change its fields."""
-    return hasattr(service.interface, "_is_internal") or service.name.startswith(("raft.", "rpcfw."))
-
-
 def missing_locks(services: Iterable[ServiceSpec]) -> str:
     """Return a warning about the Python interfaces that have no lock file, or an empty string if there are none."""
     names: list[str] = []
@@ -154,7 +150,7 @@ def missing_locks(services: Iterable[ServiceSpec]) -> str:
         path = lock_path(service.interface)
         module = service.interface.__module__
         is_defined_by_proto = all(map(_is_defined_by_proto, service.methods.values()))
-        if path and not path.exists() and not is_defined_by_proto and not _is_reserved(service):
+        if path and not path.exists() and not is_defined_by_proto and not is_reserved(service):
             is_script = module in ("__main__", "__mp_main__")
             target = shlex.quote(f"{str(path).removesuffix(LOCK_SUFFIX)}.py") if is_script else module
             names.append(service.name)

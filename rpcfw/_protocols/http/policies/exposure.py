@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Sequence
 
 from rpcfw._core.interface import MethodSpec, ServiceSpec, specs_of
+from rpcfw._core.interface.hooks import is_reserved
 from rpcfw._core.text.method_names import find_method
 
 
@@ -15,11 +16,7 @@ def exposed_specs(specs: Sequence[ServiceSpec], expose: Sequence[str | type] | N
         return specs
     methods = [method for spec in specs for method in spec.methods.values()]
     # "*" selects these services. rpcfw's own services must be listed by name.
-    public = [
-        spec.name
-        for spec in specs
-        if not (hasattr(spec.interface, "_is_internal") or spec.name.startswith(("raft.", "rpcfw.")))
-    ]
+    public = [spec.name for spec in specs if not is_reserved(spec)]
     chosen = set[MethodSpec]()
     for entry in expose:
         if not (found := _selected(entry, methods, public)):
