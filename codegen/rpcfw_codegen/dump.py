@@ -31,7 +31,7 @@ from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import checks_of
 from rpcfw._core.interface.hooks import ContractMarker
 from rpcfw._core.interface.implementation import implemented_class_spec
-from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, Guard, Marker, guards_in
+from rpcfw._core.interface.markers import Guard, Marker, guards_in, is_service
 from rpcfw._core.interface.schema_file import document_of
 from rpcfw._core.text.module_files import locate
 from rpcfw.errors import InterfaceError
@@ -203,7 +203,7 @@ def _inherits(cls: type, spec: ServiceSpec) -> bool:
 def _has_methods(cls: type, spec: ServiceSpec) -> bool:
     """Return whether the instances of a class that is not a service can be passed as references to one."""
     found = {callable(getattr(cls, each.attribute, None)) for each in spec.methods.values()}
-    return found == {True} and not hasattr(cls, SERVICE_ATTRIBUTE) and cls not in spec.interface.__mro__
+    return found == {True} and not is_service(cls) and cls not in spec.interface.__mro__
 
 
 def _schema(spec: ServiceSpec, cls: type) -> Schema:
@@ -241,7 +241,7 @@ def _served_by(cls: type) -> list[ServiceSpec]:
     """Return the services that an instance of a class implements."""
     if is_protocol(cls) or inspect.isabstract(cls):
         return []
-    return specs_of(cls) if hasattr(cls, SERVICE_ATTRIBUTE) else []
+    return specs_of(cls) if is_service(cls) else []
 
 
 def _markers(spec: ServiceSpec) -> list[tuple[str, object]]:

@@ -25,7 +25,7 @@ from rpcfw._core.codec import (
 )
 from rpcfw._core.codec.plan import in_one_buffer
 from rpcfw._core.hints.shape import REQUIRED
-from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
+from rpcfw._core.interface.markers import is_service
 from rpcfw._core.interface.spec import CallKind, MethodSpec
 from rpcfw._core.result_copy import encode_copy
 from rpcfw._core.tree import Node, Record, Reference, node_of
@@ -245,7 +245,7 @@ def _check_references(spec: MethodSpec) -> None:
         )
     parts = (part for node in _signature_nodes(spec) if node.holds(Reference) for part in node.walk())
     for reference in (part.cls for part in parts if isinstance(part, Reference)):
-        if not hasattr(reference.interface, SERVICE_ATTRIBUTE):
+        if not is_service(reference.interface):
             raise InterfaceError(
                 f"{spec.path}: {reference!r} requires a service; put @rpcfw.service on {reference.interface_name}"
             )

@@ -17,6 +17,7 @@ from typing import Any
 
 from rpcfw._core.custom_types.described import TEXT_LIKE
 from rpcfw._core.hints import Subscript, subscript_of
+from rpcfw._core.interface.markers import is_service
 from rpcfw._core.tree import Node, Record
 from rpcfw._core.tree.unions import Distinction
 
@@ -70,7 +71,7 @@ def fix_for(node: Node) -> str:
         return "use the name of the class"
     if target is object:  # the annotation is not a class
         return "use a supported type, such as a dataclass, str, int or list[...]"
-    if hasattr(target, "__rpcfw_service__"):
+    if is_service(target):
         return "a service cannot be passed as a value; send a name or an address instead"
     if target in _STREAMS:
         return "a stream cannot be nested in another type; use it directly as a parameter or return type"

@@ -33,10 +33,10 @@ from rpcfw._core.interface.implementation.definitions import Definition, definit
 from rpcfw._core.interface.implementation.equivalence import equivalence_key
 from rpcfw._core.interface.implementation.merged_types import copied_type, merged_type
 from rpcfw._core.interface.markers import (
-    SERVICE_ATTRIBUTE,
     Marker,
     check_assigned,
     is_marked,
+    is_service,
     markers_of,
     record_remote,
     unconsumed,
@@ -222,7 +222,7 @@ def _lost_safeguards(declared: Sequence[Marker], effective: Sequence[Marker]) ->
 
 def _check_other_members(spec: ServiceSpec, cls: type) -> None:
     """Report the markers of a class's members that no service exposes."""
-    specs = [spec, *specs_of(spec.interface), *(specs_of(cls) if hasattr(cls, SERVICE_ATTRIBUTE) else ())]
+    specs = [spec, *specs_of(spec.interface), *(specs_of(cls) if is_service(cls) else ())]
     remote = {method.attribute for each in specs for method in each.methods.values()}
     exposed = {id(inspect.getattr_static(cls, name, None)) for name in remote}
     report_skipped(cls, remote)
