@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from rpcfw._core.interface.declare import RELEASE_HOOK
-from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
+from rpcfw._core.interface.markers import is_service
 from rpcfw._core.snapshot import ROW, UNSENT, Copier, Found, copier_of, copy_with, slots_of, snapshot
 from rpcfw._core.tree import node_of
 
@@ -99,7 +99,7 @@ class _BatchCopier(Copier):
     def _rule(self, cls: Any) -> Any:
         """Return the function that copies the instances of a class, or None if they are shared instead."""
         # Such an object may be passed by reference, so it must keep its identity.
-        if has_cleanup_hook(cls) or hasattr(cls, SERVICE_ATTRIBUTE):
+        if has_cleanup_hook(cls) or is_service(cls):
             return None
         is_standard = str(cls.__module__).partition(".")[0] in sys.stdlib_module_names
         # Only the class itself knows how the attributes of such a collection relate to its items.

@@ -22,7 +22,7 @@ from types import MappingProxyType
 from typing import Any
 
 from rpcfw._core.interface.dependencies import warn_once
-from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
+from rpcfw._core.interface.markers import is_service
 from rpcfw._core.snapshot import SCALARS, UNSENT, copier_of, is_mapped, slots_of, snapshot
 from rpcfw._server.batch_results import BatchCaller, BatchResults, has_cleanup_hook
 
@@ -254,4 +254,4 @@ def _is_leaf(cls: Any) -> bool:
 @_cached_by_class
 def _has_identity(cls: Any) -> bool:
     """Return whether the objects of a class cannot be copied, or may be passed by reference."""
-    return has_cleanup_hook(cls) or hasattr(cls, SERVICE_ATTRIBUTE) or copier_of(UNSENT)[cls] is None
+    return has_cleanup_hook(cls) or is_service(cls) or copier_of(UNSENT)[cls] is None

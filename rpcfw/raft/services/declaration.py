@@ -25,7 +25,7 @@ from rpcfw._core.interface import CallKind, Marker, MethodSpec, specs_of
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import checks_of
-from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, layers_of, schema_of_markers
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, is_service, layers_of, schema_of_markers
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.tree import Custom, Entries, Model, Node, PydanticClass, Reach, Record, Unsupported, node_of
 from rpcfw._core.tree.classes import ADDRESSES_AND_PATHS
@@ -81,7 +81,7 @@ def replicated(cls: C) -> C:
                 return self.value
         ```
     """
-    if not hasattr(cls, SERVICE_ATTRIBUTE):
+    if not is_service(cls):
         raise InterfaceError(f"@rpcfw.raft.replicated must be placed above @rpcfw.service on {cls.__name__}")
     spec = rpcfw.spec_of(cls)
     for other in specs_of(cls):
