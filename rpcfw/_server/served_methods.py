@@ -9,6 +9,7 @@ from types import CodeType
 from typing import Any, cast
 
 from rpcfw._core.call import Call, Handler, Middleware, chain, serving
+from rpcfw._core.checks.built_in import SETTLES_RESULTS
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import MethodSpec, ServiceSpec, implemented_spec, spec_of, specs_of
 from rpcfw._core.interface.dependencies import warn_once
@@ -187,7 +188,7 @@ def guarding_replays(
 
     # The server normally encodes a result early if middleware may wait while holding it. This flag says that it need
     # not, because the cache has already done so.
-    guard_replays.__dict__["_rpcfw_settles_results"] = True
+    SETTLES_RESULTS.set_on(guard_replays)
     return [*middleware[:cache_index], guard_replays, *middleware[cache_index:]]
 
 

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from rpcfw._core.checks.capabilities import Flag
+
+SETTLES_RESULTS = Flag("_rpcfw_settles_results")
+"""Marks a middleware function that never changes a result, and only waits after the result is encoded."""
+
 
 def is_built_in_class(middleware: object) -> bool:
     """Return whether a middleware's class sets `_is_built_in`. Subclasses do not inherit it."""
