@@ -13,7 +13,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.custom_types.messages import files_of
 from rpcfw._core.interface import declare
-from rpcfw._protocols.http.routing.routes import SKIPPED_ROUTES
+from rpcfw._protocols.http.routing.routes import record_skipped_routes
 from rpcfw._protocols.http.transcoding.rules import bindings_of, rule_of
 from rpcfw._protocols.protobuf.descriptors import BUILT_IN
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
@@ -99,7 +99,7 @@ def _declaration(method: Any) -> Callable[..., Any]:
             function = rule_of(method, binding)(function)
         except InterfaceError as error:
             skipped.append(f"{method.full_name}: a google.api.http route was skipped: {error}")
-    setattr(function, SKIPPED_ROUTES, skipped)
+    record_skipped_routes(function, skipped)
     declared: Callable[..., Any] = declare.method(
         name=name, idempotent=bool(method.GetOptions().idempotency_level)
     )(function)

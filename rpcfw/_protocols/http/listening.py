@@ -51,7 +51,8 @@ class HttpProtocol(BuiltinProtocol):
         self._proxies = self._own_proxies = TrustedProxies(trusted_proxies) if trusted_proxies else None
         self._specs: Sequence[ServiceSpec] = ()
         self.listen = None if listen is None else _parse_address(listen, self.schemes)
-        self._host: Host
+        self._host: Host  # set by `attach`
+        self._is_attached = False
         self._listener: Listener | None = None
         self._settings: dict[Endpoint, HttpSettings] = {}
         self._planners: dict[tuple[Endpoint, object], Planner | None] = {}
@@ -64,7 +65,7 @@ class HttpProtocol(BuiltinProtocol):
         if self.listen is not None:
             endpoints: Sequence[Endpoint] = [] if self._listener is None else [self._listener.endpoint]
         else:
-            endpoints = self._host.endpoints() if hasattr(self, "_host") else []
+            endpoints = self._host.endpoints() if self._is_attached else []
             # An endpoint with a gRPC URL is only reported by the gRPC protocol.
             if not isinstance(self, GrpcProtocol):
                 endpoints = [endpoint for endpoint in endpoints if not endpoint.is_grpc]
@@ -86,10 +87,8 @@ class HttpProtocol(BuiltinProtocol):
 
     def for_server(self) -> Self:
         """Return this object, or a copy if another server still uses it."""
-        # `_host` only exists after `attach`. The object is also free once its server has shut down.
-        is_free = not hasattr(self, "_host") or (
-            self._host.connections.closed and self._host.dispatcher.draining
-        )
+        # The object is free again once its server has shut down.
+        is_free = not self._is_attached or (self._host.connections.closed and self._host.dispatcher.draining)
         return self if is_free else self._copy()
 
     def _copy(self) -> Self:
@@ -101,6 +100,7 @@ class HttpProtocol(BuiltinProtocol):
         self._proxies = self._own_proxies
         self._latest = None
         self._host = host
+        self._is_attached = True
         self._listener = None
         self._settings = {}
         self._planners = {}

@@ -26,7 +26,7 @@ from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.policies.exposure import exposed_specs, hidden_services
-from rpcfw._protocols.http.routing.routes import SKIPPED_ROUTES, operations_of
+from rpcfw._protocols.http.routing.routes import operations_of, skipped_routes_of
 from rpcfw._protocols.http.schemas.document import DocumentOptions, OperationNamer, chosen_ids, document_of
 from rpcfw._protocols.http.schemas.security import checked_schemes
 from rpcfw.errors import InterfaceError
@@ -158,7 +158,7 @@ class Http(HttpProtocol):
         for spec in self._specs:
             for method in spec.methods.values():
                 function = getattr(spec.interface, method.attribute, None)
-                for problem in getattr(function, SKIPPED_ROUTES, ()):
+                for problem in skipped_routes_of(function):
                     warn_once(problem)
 
     def _operations(self, method: MethodSpec) -> list[HttpOperation]:

@@ -23,8 +23,7 @@ from rpcfw._protocols.http.parts.result import ResultFormat
 from rpcfw._protocols.http.routing.placement import Placement, aliases_of, renamed
 from rpcfw.errors import InterfaceError
 
-SKIPPED_ROUTES: Final = "_rpcfw_skipped_routes"
-"""The attribute in which `grpc/existing.py` stores warnings about a method's unsupported routes. `Http` logs them."""
+_SKIPPED_ROUTES: Final = "_rpcfw_skipped_routes"
 _MEDIA_TYPE: Final = re.compile(r"([\w.+-]+/[\w.+-]+( *;[ -~]*[!-~])?)?", re.ASCII)
 
 
@@ -248,3 +247,13 @@ def _sources(operation: HttpOperation) -> dict[str, str]:
         if operation.stream is not None:
             sources[operation.stream.name] = in_body
     return sources | {each.name: in_body for each in operation.in_body}
+
+
+def record_skipped_routes(function: object, warnings: list[str]) -> None:
+    """Store the warnings about a method's unsupported routes, which `Http` logs if it serves the method."""
+    setattr(function, _SKIPPED_ROUTES, warnings)
+
+
+def skipped_routes_of(function: object) -> list[str]:
+    """Return the warnings about a method's unsupported routes."""
+    return getattr(function, _SKIPPED_ROUTES, [])
