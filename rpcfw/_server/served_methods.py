@@ -13,6 +13,7 @@ from rpcfw._core.checks.built_in import SETTLES_RESULTS
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import MethodSpec, ServiceSpec, implemented_spec, spec_of, specs_of
 from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.interface.hooks import issuers_of
 from rpcfw._core.interface.markers import Guard
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.method_codec import codec_of
@@ -195,7 +196,7 @@ def guarding_replays(
 def has_several_issuers(middleware: Sequence[Middleware]) -> bool:
     """Return whether a server accepts tokens from several issuers, whose users can have the same names."""
     verifiers = [each for wrap in _applied(middleware) for each in getattr(wrap, "authenticators", ())]
-    return len({name for each in verifiers for name in getattr(each, "_accepted_issuers", ())}) > 1
+    return len({name for each in verifiers for name in issuers_of(each)}) > 1
 
 
 def memory_of(middleware: Sequence[Middleware]) -> str:

@@ -5,8 +5,9 @@ Servers and protocols use these instead of the subclasses, which are in higher l
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
+from rpcfw._core.checks.capabilities import provides
 from rpcfw._core.interface.kinds import Schema
 from rpcfw._core.interface.markers import Marker
 from rpcfw._core.interface.spec import MethodSpec, ServiceSpec
@@ -47,3 +48,9 @@ class IssuerList:
     def _accepted_issuers(self) -> Sequence[str]:
         """The configured issuers, or two placeholders that are not URLs if there can be any number of them."""
         raise NotImplementedError
+
+
+def issuers_of(authenticator: object) -> Sequence[str]:
+    """Return the issuers that an authenticator accepts, if it lists them."""
+    issuers = authenticator._accepted_issuers if provides(authenticator, IssuerList) else ()
+    return issuers if isinstance(issuers, Iterable) else ()  # the attribute of a mock is not iterable

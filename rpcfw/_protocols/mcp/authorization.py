@@ -12,6 +12,7 @@ import msgspec
 from rpcfw._core.call import Call
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.interface.hooks import issuers_of
 from rpcfw._core.principal import Principal
 from rpcfw._protocols.http.errors import JSON_HEADERS, HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
@@ -54,8 +55,7 @@ class ProtectedResource:
         self._middleware = middleware
         logins = [login for method in methods for login in logins_of(middleware, method)]
         verifiers = [each for login in logins for each in getattr(login, "authenticators", ())]
-        # `JwtTokens` has `_issuers`, which is None if no issuer is configured. Other authenticators lack it.
-        issuers = [issuer for each in verifiers for issuer in getattr(each, "_issuers", None) or ()]
+        issuers = [issuer for each in verifiers for issuer in issuers_of(each)]
         self._servers = self._configured_servers or [*filter(_URL.fullmatch, dict.fromkeys(issuers))]
         suffixes = ("", self._path, urlsplit(self._url or "").path.rstrip("/"))
         self.paths = {_WELL_KNOWN + suffix for suffix in suffixes if self._servers}
