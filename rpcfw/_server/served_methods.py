@@ -10,6 +10,7 @@ from typing import Any, cast
 
 from rpcfw._core.call import Call, Handler, Middleware, chain, serving
 from rpcfw._core.checks.built_in import SETTLES_RESULTS
+from rpcfw._core.checks.capabilities import provides
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import MethodSpec, ServiceSpec, implemented_spec, spec_of, specs_of
 from rpcfw._core.interface.dependencies import warn_once
@@ -25,6 +26,7 @@ from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
 from rpcfw._server.dependencies import dependency_handler, guard_handler
 from rpcfw._server.executors import Executors
 from rpcfw._server.processes.worker_state import check_start_hooks
+from rpcfw._server.provider_plans import ServicerAdapter
 from rpcfw._server.skeleton import handlers_of
 from rpcfw.errors import InterfaceError
 from rpcfw.health import HEALTH
@@ -117,9 +119,9 @@ def serve_methods(
             if code is not None:
                 codes[code] = method.path
         check_start_hooks(implementation)
-        # `from_servicer` sets this attribute. Interceptors run inside the handler, which a replay never reaches.
-        interceptors = getattr(implementation, "_grpcio_interceptors", None)
-        if interceptors and any(cache._scope is None for cache in caches):
+        # Interceptors run inside the handler, which a replay never reaches.
+        has_interceptors = provides(implementation, ServicerAdapter) and implementation._grpcio_interceptors
+        if has_interceptors and any(cache._scope is None for cache in caches):
             raise ValueError(
                 f"IdempotencyCache would return stored results of {spec.name} without running its interceptors; pass "
                 "IdempotencyCache(scope=...) a function that checks and identifies the caller"

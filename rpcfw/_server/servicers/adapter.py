@@ -13,6 +13,7 @@ from rpcfw._core.interface.implementation.definitions import definitions_of
 from rpcfw._core.interface.markers import markers_of, record_remote
 from rpcfw._core.interface.options import NO_OPTIONS, attach, options_of
 from rpcfw._protocols.grpc.existing import interface_of, services_in
+from rpcfw._server.provider_plans import ServicerAdapter
 from rpcfw._server.servicers.calls import ServicerMethod
 from rpcfw._server.servicers.spans import ServerSpans, instrumented_spans
 from rpcfw.errors import InterfaceError
@@ -67,7 +68,7 @@ def from_servicer(
         # `serve_methods` checks that `IdempotencyCache` cannot bypass the interceptors.
         "_grpcio_interceptors": interceptors,
     }
-    return type(type(servicer).__name__, (interface,), body)()
+    return type(type(servicer).__name__, (interface, ServicerAdapter), body)()
 
 
 def _implementation(
