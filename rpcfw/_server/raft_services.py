@@ -11,11 +11,9 @@ class RaftMonitor(Protocol):
 
     Attributes:
         address: The member's address.
-        stop_error: The reason why a graceful stop has failed, or an empty string.
     """
 
     address: str
-    stop_error: str
 
     @property
     def gauges(self) -> list[tuple[str, str, float]]:
