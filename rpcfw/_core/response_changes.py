@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextvars import ContextVar
 from typing import Any, Literal
 
+from rpcfw._core.checks.capabilities import provides
 from rpcfw._core.metadata import (
     MetadataPairs,
     SuccessOnly,
@@ -39,6 +40,16 @@ A replay skips the handler, and with it the guards. So `_server/served_methods.p
 """
 
 
+class ResponseContext:
+    """A context that handles a status and headers itself. Other contexts send the headers as reply metadata."""
+
+    __slots__ = ()
+
+    def _set_response(self, status: int | None, headers: Sequence[tuple[str, str]]) -> None:
+        """Add headers to the response, and set its status unless that is None."""
+        raise NotImplementedError
+
+
 def record_change(context: Any, change: ResponseChange) -> None:
     """Change a call's response, and record the change if the call may be replayed."""
     change_response(context, *change)
@@ -56,7 +67,8 @@ def change_response(
         return
     status, headers = status_or_part, pairs
     # The contexts of HTTP, gRPC and MCP calls and of replicated commands handle the change themselves.
-    if hasattr(context, "_set_response"):
+    # `isinstance` is faster, and `provides` also accepts a mock.
+    if isinstance(context, ResponseContext) or provides(context, ResponseContext):
         context._set_response(status, headers)
         return
     earlier = getattr(context, "reply_metadata", None) or {}
