@@ -10,6 +10,7 @@ import asyncio
 import struct
 import zlib
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
 from rpcfw._core.budget import LARGE_BYTES, keep_freed_memory
@@ -147,6 +148,7 @@ async def send_items(
     write: Callable[[bytes, int], None],
     drain: Callable[[], Awaitable[None]],
     sender: Any,
+    holding: Callable[[int], AbstractContextManager[object]] = nullcontext,
 ) -> None:
     """Send the items of a stream as messages, and then close the stream.
 
@@ -159,6 +161,7 @@ async def send_items(
         drain: Waits until more data can be sent.
         sender: Its attribute `use_gzip` says whether to compress the next message if it is large. It is read for
             each item, because a grpcio servicer can change it during the stream.
+        holding: A large item is sent inside `holding(size)`, which can reserve its memory.
     """
     loop = asyncio.get_running_loop()
     clock = clock_of(loop)
@@ -182,11 +185,22 @@ async def send_items(
     try:
         async for item in items:
             message = encode(item)
+            message_bytes = len(message)
+            if message_bytes >= LARGE_BYTES:
+                flush()
+                with holding(message_bytes):
+                    del item  # only the connection's copy waits for a slow receiver
+                    write(frame(message, sender.use_gzip), 1)
+                    del message
+                    await asyncio.sleep(0)
+                    await drain()
+                size, due_at = 0, clock() + _BATCH_S
+                continue
             if sender.use_gzip:
                 batch += b"", frame(message, True)  # `frame` includes the prefix
             else:
-                batch += pack_prefix(0, len(message)), message
-            size += len(message) + 5
+                batch += pack_prefix(0, message_bytes), message
+            size += message_bytes + 5
             if size >= _BATCH_BYTES or clock() >= due_at:
                 flush()
                 await asyncio.sleep(0)  # write the data, even if the producer never suspends

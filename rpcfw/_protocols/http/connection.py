@@ -15,6 +15,7 @@ import http
 import math
 import socket
 import struct
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -30,6 +31,7 @@ from rpcfw._protocols.http.exchange import Application, Exchange, Headers
 from rpcfw._protocols.http.request_reader import RequestReader
 from rpcfw.errors import Code, RpcError
 from rpcfw.transport import Link, is_among_last, peer_name, vectored_write
+from rpcfw.transport.outflow import Outflow
 
 logger = get_logger("rpcfw")
 
@@ -147,8 +149,15 @@ class Http1Exchange(Exchange):
             self._connection.write(self._head(status, headers, end))
 
     def write(self, data: bytes) -> None:
-        if data and not self.finished and self.method != "HEAD":
-            self._connection.write(b"%x\r\n%b\r\n" % (len(data), data) if self._is_chunked else data)
+        if not data or self.finished or self.method == "HEAD":
+            return
+        if not self._is_chunked:
+            self._connection.write(b"", data)
+        elif len(data) <= _WRITE_HIGH_BYTES:
+            self._connection.write(b"%x\r\n%b\r\n" % (len(data), data))
+        else:
+            self._connection.write(b"%x\r\n" % len(data), data)
+            self._connection.write(b"\r\n")
 
     def end(self, trailers: Headers = ()) -> None:
         if not self.finished:
@@ -235,6 +244,7 @@ class Http1Connection(asyncio.BufferedProtocol):
         self.is_simulated = hasattr(self._loop, "start_task")
         self._context = contextvars.copy_context()
         self._link: Link
+        self._outflow: Outflow
         self._buffer = settings.connections.buffer
         # None once the connection accepts no more input.
         self._reader: RequestReader[Http1Exchange] | None = RequestReader(self, settings.max_header_bytes)
@@ -246,15 +256,17 @@ class Http1Connection(asyncio.BufferedProtocol):
         self._read_by = math.inf  # the deadline for more data, while a request is incomplete
         self._close_by = math.inf  # see `_close_after`
         self._first_request_by = self._opened_at + settings.limits.handshake_timeout_s
-        self._unsent_bytes = 0  # the size of the write buffer at the last check
-        self._progressed_at = 0.0  # when the client was last seen to read from it
+        # The data that the link has no room for yet. It is empty unless writing is paused.
+        self._backlog: list[memoryview] = []
+        self._unsent_since = math.inf  # since when every check has found unsent data
         self._writable = Notifier()
-        self._write_paused = self._read_paused = self._lost = False
+        self._write_paused = self._read_paused = self._is_closing = self._lost = False
 
     # asyncio protocol methods
 
     def connection_made(self, transport: Any) -> None:
         self._link = transport
+        self._outflow = Outflow(transport)
         self.peer = peer_name(transport)
         self.is_tls = transport.get_extra_info("ssl_object") is not None
         self.certificate = transport.get_extra_info("peercert") or {}
@@ -296,16 +308,25 @@ class Http1Connection(asyncio.BufferedProtocol):
 
     def pause_writing(self) -> None:
         self._write_paused = True
-        # The buffer has filled up again, so `_check_write_timeout` must not compare it with its earlier size.
-        self._unsent_bytes = 0
 
     def resume_writing(self) -> None:
         self._write_paused = False
-        self._writable.notify()
-        self._continue_soon()
+        self._outflow.record_read(self._loop.time())
+        if self._backlog:
+            self._write_backlog()
+        if not self._write_paused:
+            self._writable.notify()
+            self._continue_soon()
+
+    def eof_received(self) -> None:
+        # The link now closes itself, but a client that has only closed its sending direction still reads.
+        backlog, self._backlog = self._backlog, []
+        if backlog and not self._outflow.is_closing():
+            vectored_write(self._link)(backlog)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._lost = True
+        self._lost = self._is_closing = True
+        self._backlog.clear()
         self._reader = None
         self._queue.clear()
         self._writable.notify()
@@ -359,12 +380,36 @@ class Http1Connection(asyncio.BufferedProtocol):
     # Methods for exchanges
 
     def write(self, data: bytes, body: bytes = b"") -> None:
-        if self._lost or self._link.is_closing():
+        if self._is_closing or self._link.is_closing():
             return
-        if len(body) < _COPY_LIMIT_BYTES:
+        if self._backlog or len(body) > _WRITE_HIGH_BYTES:
+            # The end is a copy, because a view in the link's buffer would keep the whole body after its call has ended.
+            parts = data, memoryview(body)[:-_WRITE_HIGH_BYTES], body[-_WRITE_HIGH_BYTES:]
+            self._backlog += [memoryview(part) for part in parts if part]
+            self._write_backlog()
+        elif len(body) < _COPY_LIMIT_BYTES or not data:
             self._link.write(data + body)
         else:
             vectored_write(self._link)([data, body])
+
+    def _write_backlog(self) -> None:
+        """Write the backlog until the link's buffer is full."""
+        # TLS passes one write of any size on without pausing, and Windows reports no progress within a write.
+        needs_slices = self.is_tls or sys.platform == "win32"
+        backlog = self._backlog
+        while backlog and not self._write_paused:
+            if self._outflow.is_closing():
+                backlog.clear()
+                return
+            part = backlog.pop(0)
+            if needs_slices and len(part) > _WRITE_HIGH_BYTES:
+                backlog.insert(0, part[_WRITE_HIGH_BYTES:])
+                part = part[:_WRITE_HIGH_BYTES]
+            self._link.write(part)
+
+    def _unsent(self) -> int:
+        """Return the number of written bytes that have not left this process."""
+        return sum(map(len, self._backlog)) + self._outflow.unsent()
 
     def is_blocked_by(self, exchange: Http1Exchange) -> bool:
         """Return whether the write buffer is full with the response to a request."""
@@ -407,27 +452,24 @@ class Http1Connection(asyncio.BufferedProtocol):
         max_age_s = self.settings.limits.max_age_s
         if max_age_s is not None and now - self._opened_at >= max_age_s:
             self.is_ending = True
-        if now >= self._close_by and not self._link.get_write_buffer_size():
-            self.close()
-        if unsent := self._link.get_write_buffer_size():
-            self._check_write_timeout(now, unsent)
+        if self._backlog or self._outflow.unsent():
+            self._check_write_timeout(now)
             self._active_at = now
+        elif now >= self._close_by:
+            self.close()
         else:
-            self._unsent_bytes = 0
+            self._unsent_since = math.inf
             self._check_read_timeout(now)
 
-    def _check_write_timeout(self, now: float, unsent: int) -> None:
+    def _check_write_timeout(self, now: float) -> None:
         """Abort the connection if the client has stopped reading the response."""
-        # A buffer that grows, as with keepalive comments, is not progress.
-        is_stalled = 0 < self._unsent_bytes <= unsent
-        self._unsent_bytes = unsent
-        if not is_stalled:
-            self._progressed_at = now
+        self._unsent_since = min(self._unsent_since, now)
+        progressed_at = max(self._unsent_since, self._outflow.last_read_at(now))
         limits = self.settings.limits
         is_streaming = self._current is not None and self._current.is_streaming
         # A client may pause a stream on purpose, so a stream has the idle timeout instead.
         timeout_s = limits.idle_s if is_streaming else limits.stall_s
-        if timeout_s is not None and now - self._progressed_at >= timeout_s:
+        if timeout_s is not None and now - progressed_at >= timeout_s:
             self.abort()
 
     def _check_read_timeout(self, now: float) -> None:
@@ -452,7 +494,12 @@ class Http1Connection(asyncio.BufferedProtocol):
 
     def close(self) -> None:
         self._reader = None
-        if not self._lost and not self._link.is_closing():
+        if self._is_closing or self._link.is_closing():
+            return
+        self._is_closing = True
+        if self._backlog or self.is_tls:
+            self._outflow.close_after(self._unsent)
+        else:
             self._link.close()
 
     def abort(self) -> None:
@@ -505,6 +552,8 @@ class Http1Connection(asyncio.BufferedProtocol):
                 exchange.listener.on_body(body)
             if exchange.received and exchange.listener is not None:
                 exchange.listener.on_body_end()
+        elif self._close_by != math.inf:
+            self._write_eof()
         self.update_reading()
 
     def _reject(self, error: HttpError) -> None:
@@ -544,6 +593,12 @@ class Http1Connection(asyncio.BufferedProtocol):
             _TIMEOUT_LINGER_S if is_slow else self.settings.limits.handshake_timeout_s
         )
         self.update_reading()
+        self._write_eof()
+
+    def _write_eof(self) -> None:
+        """Close the sending direction. If there is a backlog, `_continue` calls this again when it has been written."""
+        if self._backlog or self._is_closing or self._link.is_closing():
+            return
         link: Any = self._link
         # A custom transport may not support closing only the sending direction.
         with contextlib.suppress(OSError, AttributeError, NotImplementedError):

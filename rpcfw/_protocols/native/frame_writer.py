@@ -29,7 +29,9 @@ from rpcfw._protocols.native.wire.frames import (
     ERROR,
     HEADER,
     HEADER_BYTES,
+    ITEMS,
     METADATA,
+    REPLY,
     REQUEST,
     RESET,
     metadata_end,
@@ -142,6 +144,7 @@ class FrameWriter(WriteBatcher):
         "_chunked",
         "_chunked_by_stream",
         "_chunks_per_write",
+        "_max_chunks_per_write",
         "_pumping",
         "_read_number",
         "_waiting",
@@ -184,6 +187,9 @@ class FrameWriter(WriteBatcher):
         self.is_pending: Callable[[int], bool] = _always
         # The number of chunks in the next write; see `_write_chunks`.
         self._chunks_per_write = 1
+        # TLS copies each write into two buffers before it reports congestion, and one of them never shrinks.
+        is_tls = link.get_extra_info("ssl_object") is not None
+        self._max_chunks_per_write = 1 if is_tls else _CHUNKS_PER_TURN
         self._pumping = False
         self.congested = False
         self._closed = False
@@ -259,6 +265,10 @@ class FrameWriter(WriteBatcher):
         No other frame may be sent on that stream until the message is complete.
         """
         return stream in self._chunked_by_stream
+
+    def is_sending_reply(self) -> bool:
+        """Return whether a large result is still being sent. Stream items do not count."""
+        return any(message.kind == REPLY for message in self._chunked)
 
     def sending(self) -> list[int]:
         """Return the streams on which a chunked message is still being sent."""
@@ -373,6 +383,8 @@ class FrameWriter(WriteBatcher):
                     self._prepare_final_frame(message)
                     continue
             count = min(self._chunks_per_write, left)
+            if message.kind == ITEMS:
+                count = 1  # a paused stream can leave these chunks in the transport for a long time
             left -= count
             self._write_chunks(count)
         self._schedule_pump()
@@ -423,7 +435,7 @@ class FrameWriter(WriteBatcher):
         self._write_parts(parts)
         if self.congested:
             self._chunks_per_write = 1
-        elif self._chunks_per_write < _CHUNKS_PER_TURN:
+        elif self._chunks_per_write < self._max_chunks_per_write:
             self._chunks_per_write *= 2
         for message in finished:
             self._finish(message, whole=True)

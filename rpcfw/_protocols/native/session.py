@@ -27,6 +27,7 @@ from rpcfw._protocols.native.wire.packed import PackedChunks
 from rpcfw._protocols.native.wire.reader import FrameReader, UnexpectedHttp
 from rpcfw.errors import Code, ProtocolError
 from rpcfw.transport import Link, broken, peer_name
+from rpcfw.transport.outflow import Outflow
 
 logger = get_logger("rpcfw")
 
@@ -88,11 +89,14 @@ class Session(Receiver, asyncio.BufferedProtocol):
         "_on_congestion",
         "_on_lost",
         "_on_open",
+        "_outflow",
         "_ping_guard",
+        "_pinged_at",
         "_pings",
         "_progress",
         "_progress_at",
         "_reason",
+        "_reply_blocked_at",
         "_waiting_pongs",
         "allows_compression",
         "budget",
@@ -150,6 +154,9 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._frame_bytes = HEADER_BYTES  # the average frame size, which the base class updates on each read
         self._progress = 0
         self._progress_at = 0.0
+        self._outflow: Outflow
+        self._reply_blocked_at = math.inf  # since when every check has found a large reply waiting
+        self._pinged_at = math.inf  # when the last keepalive ping was sent
         self._may_pause_reading = False
         self._liveness: Liveness | None = None
         self._ping_guard: PingGuard | None = None
@@ -289,6 +296,22 @@ class Session(Receiver, asyncio.BufferedProtocol):
             return True
         return progress != 0 and now - self._progress_at >= timeout_s
 
+    def is_reply_stalled(self, timeout_s: float) -> bool:
+        """Return whether the peer has stopped reading a large reply for `timeout_s` seconds. Call this periodically."""
+        if not (self.writer.congested and self.writer.is_sending_reply()):
+            self._reply_blocked_at = math.inf
+            return False
+        self._reply_blocked_at = min(self._reply_blocked_at, self._loop.time())
+        return self._unread_s(self._reply_blocked_at) >= timeout_s
+
+    def is_delivering(self, since: float, timeout_s: float) -> bool:
+        """Return whether data is on its way to the peer, unless it has read none for `timeout_s` after `since`."""
+        return not self.closed and self._outflow.undelivered() > 0 and self._unread_s(since) < timeout_s
+
+    def _unread_s(self, since: float) -> float:
+        now = self._loop.time()
+        return now - max(since, self._outflow.last_read_at(now))
+
     @property
     def head(self) -> bytes:
         """The bytes that precede the binary value at the end of the current frame.
@@ -306,6 +329,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.link = transport  # type: ignore[assignment]  # every transport's link is a Link
+        self._outflow = Outflow(self.link)
         self.link.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         self.peer_name = peer_name(self.link)
         self.peer_certificate = self.link.get_extra_info("peercert") or {}
@@ -358,6 +382,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self.references.on_congestion(True)
 
     def resume_writing(self) -> None:
+        self._outflow.record_read(self._loop.time())
         if self._may_pause_reading and not self.link.is_closing():
             # The loop runs later reads in the context of this call, which may be that of a handler that wrote a reply.
             self.context.copy().run(self.link.resume_reading)
@@ -441,11 +466,17 @@ class Session(Receiver, asyncio.BufferedProtocol):
         liveness, now = self._liveness, self._loop.time()
         assert liveness is not None
         liveness.heard(self.heard_at)
+        # A client cannot answer a ping while it is still reading the replies ahead of it.
+        if self._may_pause_reading:
+            read_at = self._outflow.last_read_at(now)
+            if self.heard_at < self._pinged_at < read_at:
+                liveness.heard(read_at)
         verdict = liveness.look(now)
         if verdict is Verdict.LOST:
             self.abort(f"no data from the peer for {liveness.interval_s + liveness.timeout_s:g} s")
             return
         if verdict is Verdict.PING:
+            self._pinged_at = now
             self.beat()
         self._schedule_keepalive()
 

@@ -7,11 +7,12 @@ import functools
 import math
 from collections import deque
 from collections.abc import AsyncIterable, Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NoReturn, Self
 
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Traffic
-from rpcfw._core.codec import MessageError, Plan
+from rpcfw._core.codec import Buffer, Encoded, MessageError, Plan, size_of
 from rpcfw._core.codec.limits.bounds import LimitError
 from rpcfw._core.items import Batch, EncodedItem, Items, StreamStart
 from rpcfw._core.observers.observation import exact_clock
@@ -36,6 +37,7 @@ If each item has several objects, larger batches trigger the receiver's garbage 
 new objects.
 """
 _BATCH_BYTES = 32 * 1024
+_SLICE_BYTES = 128 * 1024
 _BATCH_S = 0.005
 """The number of seconds after the previous batch at which the next stream item is sent without further batching.
 
@@ -45,6 +47,18 @@ This keeps items flowing even if the producer never awaits.
 _ARRAY_HEAD_BYTES = 3
 _LENGTH_BYTES = {0xDC: 2, 0xDD: 4}
 """The size of the length field for each msgpack array type that has one."""
+
+
+def _sliced_batch(item: bytes) -> list[Buffer]:
+    """Return a batch of one large item as copied slices, each of which is freed once it is sent.
+
+    A view in the transport's buffer would keep the whole item, and the spare room that the encoder has allocated.
+    """
+    head = b"\x91"  # a msgpack array of one item
+    if len(item) <= _SLICE_BYTES:
+        return [head + item]
+    slices = [item[start : start + _SLICE_BYTES] for start in range(0, len(item), _SLICE_BYTES)]
+    return [head, *slices]
 
 
 class ItemSender:
@@ -93,11 +107,17 @@ class ItemSender:
         self.check: Callable[[bytes], None] | None = None
         self.traffic: Traffic | None = None
 
-    async def send_all(self, items: AsyncIterable[Any], through: Callable[..., Any] | None = None) -> None:
+    async def send_all(
+        self,
+        items: AsyncIterable[Any],
+        through: Callable[..., Any] | None = None,
+        holding: Callable[[int], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
         """Send all items, and always close the iterator afterwards.
 
         Exceptions from the iterator propagate. Raises MessageError if an item cannot be serialized. If items can hold
-        references, `through(encode, item)` encodes them.
+        references, `through(encode, item)` encodes them. A large item is sent inside `holding(size)`, which can reserve
+        its memory.
         """
         # This is one function because the loop runs for every item, where further Python calls are measurable.
         window, writer, batch, encode = self._window, self._writer, self._batch, self._plan.encode
@@ -107,6 +127,7 @@ class ItemSender:
             encode = functools.partial(through, encode) if through else encode
         iterator, clock = aiter(items), self._clock
         size, max_size = 0, writer.limits.max_message_bytes - _ARRAY_HEAD_BYTES
+        max_small_size = min(max_size, HELD_BYTES - 1)
         try:
             # The iterator of a mock has no `__aiter__` of its own, which `async for` requires.
             source = iterator if hasattr(iterator, "__aiter__") else items
@@ -124,9 +145,16 @@ class ItemSender:
                 if self.check is not None:
                     self.check(data)
                 size += len(data)
-                # If this item would make the batch exceed the peer's message limit, send the earlier items first.
-                if size > max_size:
+                if size > max_small_size:
                     self._check_size(len(data), max_size)
+                    if len(data) >= HELD_BYTES:
+                        del item  # only its encoding waits for a slow receiver
+                        with holding(len(data)):
+                            data = _sliced_batch(data)
+                            await self._send_large(data)
+                        size = 0
+                        continue
+                    # The batch has no room for this item, so send the earlier items first.
                     await self._send_batch()
                 if not batch:
                     size = len(data)
@@ -189,6 +217,24 @@ class ItemSender:
             )
             raise RpcError(Code.RESOURCE_EXHAUSTED, message)
 
+    async def _send_large(self, parts: list[Buffer]) -> None:
+        """Send a batch of one large item, and wait until it is written. This empties `parts`."""
+        if self._batch or self._writer.is_sending(self._stream):
+            await self._send_batch()
+        while self._window.credit <= 0 or self._writer.congested:
+            await self._wait()
+        is_due = self._clock() >= self._due_at
+        if not self._is_reset:
+            self._write(parts, size_of(parts), 1)
+        parts.clear()
+        if self._writer.is_sending(self._stream):
+            await self._writer.sent(self._stream)
+        if is_due:
+            self._writer.flush()
+            await asyncio.sleep(0)  # some loops only write between iterations
+        if self._writer.congested:
+            await self._writer.ready()
+
     async def _send_batch(self) -> None:
         """Send the buffered stream items, after waiting for any large message on the same stream to be written."""
         writer, stream = self._writer, self._stream
@@ -224,12 +270,15 @@ class ItemSender:
         # The items are already encoded, so only a msgpack array header is needed: "fixarray" or "array 16".
         head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
         body = head + b"".join(batch)
+        batch.clear()
+        self._write(body, len(body), count)
+
+    def _write(self, body: Encoded, size: int, count: int) -> None:
         self._due_at = self._clock() + _BATCH_S
-        self._window.credit -= cost_of(len(body), count)
+        self._window.credit -= cost_of(size, count)
         self._writer.send(ITEMS, 0, 0, self._stream, count, body)
         if self.traffic is not None:
-            self.traffic.items(count, len(body), is_sent=True)
-        batch.clear()
+            self.traffic.items(count, size, is_sent=True)
         if self._on_sent is not None:
             self._on_sent(count)
 

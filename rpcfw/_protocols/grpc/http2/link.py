@@ -300,7 +300,8 @@ class Http2Link(asyncio.BufferedProtocol):
         """Write the pending frames and close the connection."""
         self.flush()
         self._stop(reason)
-        if not self._is_lost:
+        # After a second `close`, the other methods of asyncio's TLS transport raise AttributeError.
+        if not self._is_lost and not self.link.is_closing():
             self.link.close()
 
     def abort(self, reason: str = "the connection was closed") -> None:

@@ -18,6 +18,7 @@ from rpcfw._protocols.http.errors import HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange, HeaderDecoder, Headers
 from rpcfw.errors import Code, RpcError
 from rpcfw.transport import peer_name
+from rpcfw.transport.outflow import Outflow
 
 logger = get_logger("rpcfw")
 
@@ -238,8 +239,8 @@ class Http2Exchange(Exchange):
             if not is_stalled:
                 self._progressed_at = now
             # A streaming response may wait indefinitely, as in the native protocol. Keepalive detects a dead client.
-            if not self.is_streaming and now - self._progressed_at >= limits.stall_s:
-                connection.reset(self._stream, ResetCode.CANCEL)
+            if not self.is_streaming:
+                connection.check_stall(self._stream, self._progressed_at, now)
         elif self.finished:
             # The client has not ended its request. All data has been sent, so a reset no longer discards any.
             self._reset_at = min(self._reset_at, now + _LINGER_S)
@@ -275,11 +276,13 @@ class Http2Connection(Http2Link):
         self.is_tls = False
         self.certificate: Mapping[str, Any] = {}
         self.decoder = RequestDecoder()
+        self._outflow: Outflow
         self._opened_at = self._active_at = self.loop.time()
         self._handshake_by = self._opened_at + settings.limits.handshake_timeout_s
         self._pinged_at = -math.inf
-        # `check_timeouts` acts at these times. Infinity means that the step is not scheduled.
-        self._final_goaway_at = self._abort_at = math.inf
+        # When `check_timeouts` sends the final GOAWAY. Infinity means that it is not scheduled.
+        self._final_goaway_at = math.inf
+        self._finished_at = math.inf  # when HTTP/2 ended; the link stays open until its data is delivered
         self._is_shutting_down = False
 
     def set_handshake_deadline(self, deadline: float) -> None:
@@ -287,6 +290,7 @@ class Http2Connection(Http2Link):
         self._handshake_by = deadline
 
     def connection_made(self, transport: Any) -> None:
+        self._outflow = Outflow(transport)
         super().connection_made(transport)
         self.peer = peer_name(transport)
         self.is_tls = transport.get_extra_info("ssl_object") is not None
@@ -307,6 +311,7 @@ class Http2Connection(Http2Link):
         super().resume_writing()
         # The client has read data, so it is alive. Keepalive must not count the time in which reading was paused.
         self.read_at = self.loop.time()
+        self._outflow.record_read(self.read_at)
         if not self.link.is_closing():
             # Later reads run in the context of `resume_reading`, which must not be that of a handler.
             self.context.copy().run(self.link.resume_reading)
@@ -344,13 +349,13 @@ class Http2Connection(Http2Link):
 
     def on_finished(self) -> None:
         # Closing a socket that has unread data resets the connection, which could destroy the last responses.
-        self._abort_at = self.loop.time() + _LINGER_S
+        self._finished_at = self.loop.time()
         link: Any = self.link
         with contextlib.suppress(OSError, AttributeError, NotImplementedError):
             if link.can_write_eof():
                 link.write_eof()
                 return
-        link.close()
+        self._outflow.close_after(self._outflow.undelivered)
 
     def on_lost(self) -> None:
         for exchange in list(self.streams.values()):
@@ -364,19 +369,36 @@ class Http2Connection(Http2Link):
             self.flush()  # otherwise the ping would overtake the GOAWAY frame
             self.send_ping(_SHUTDOWN_PING)
 
+    def check_stall(self, stream: int, progressed_at: float, now: float) -> None:
+        """Discard a response if neither its stream nor the data ahead of it has moved for `stall_s`."""
+        if self._unread_s(progressed_at, now) < self.settings.limits.stall_s:
+            return
+        if self.write_paused:
+            self.abort()  # a reset only frees the response once it has been written
+        else:
+            self.reset(stream, ResetCode.CANCEL)
+
+    def _unread_s(self, since: float, now: float) -> float:
+        """Return for how long the client has not read from the connection, counting from `since` at the earliest."""
+        return now - max(since, self._outflow.last_read_at(now))
+
     def check_timeouts(self, now: float) -> None:
         limits = self.settings.limits
         if self.closed:
-            # `on_finished` has set `_abort_at`. Allow more time if responses are still being written.
-            if now >= self._abort_at + (limits.stall_s if self.link.get_write_buffer_size() else 0.0):
+            if self._finished_at == math.inf:  # the server has closed or aborted the link
+                return
+            # The kernel's data counts too, because a window update for a closed socket makes the kernel discard it.
+            timeout_s = _LINGER_S + (limits.stall_s if self._outflow.undelivered() else 0.0)
+            if self._unread_s(self._finished_at, now) >= timeout_s:
                 self.abort()
             return
         if now >= self._final_goaway_at:
             # The client has not acknowledged the ping in time, so continue the shutdown without it.
             self._send_final_goaway()
         is_unanswered = self._pinged_at > self.read_at
+        # A client cannot answer a ping while it is still reading the data ahead of it.
         if now >= self._handshake_by or (
-            is_unanswered and now - self._pinged_at >= limits.keepalive_timeout_s
+            is_unanswered and self._unread_s(self._pinged_at, now) >= limits.keepalive_timeout_s
         ):
             self.abort()
             return

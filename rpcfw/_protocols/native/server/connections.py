@@ -211,11 +211,15 @@ class ServerConnections:
             elif connection.session.is_stalled(limits.stall_s):
                 reason = f"timed out while receiving a message: no data for {limits.stall_s:g} s"
                 connection.session.fail(Code.DEADLINE_EXCEEDED, reason)
+            elif connection.session.is_reply_stalled(limits.stall_s):
+                connection.session.abort(f"the client has not read its reply for {limits.stall_s:g} s")
             elif connection.session.has_references:
                 continue  # neither idle nor too old, because closing it would end the references
             elif connection in self.leaving:
                 quiet = connection.running == 0 and not connection.session.receiving
-                if quiet and now - self.leaving[connection] >= _LEAVING_S:
+                asked_at = self.leaving[connection]
+                is_overdue = quiet and now - asked_at >= _LEAVING_S
+                if is_overdue and not connection.session.is_delivering(asked_at, limits.stall_s):
                     connection.session.close("the client did not disconnect when asked to")
             elif limits.max_age_s is not None and age_s >= limits.max_age_s:
                 self._send_away(connection, "the connection has reached its maximum age; please reconnect")
