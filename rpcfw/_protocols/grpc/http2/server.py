@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import math
@@ -13,6 +14,7 @@ from typing import Any, Final
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.grpc.http2.link import Http2Link, RawHeaders, ResetCode
+from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.connection import MIN_BODY_RATE, HttpSettings
 from rpcfw._protocols.http.errors import HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange, HeaderDecoder, Headers
@@ -228,6 +230,9 @@ class Http2Exchange(Exchange):
         listener, self.listener, self.finished = self.listener, None, True
         if listener is not None:
             listener.on_disconnect()
+            if isinstance(listener, HttpCall) and listener.task and listener.ignores_disconnect:
+                self._connection.detached.add(listener.task)
+                listener.task.add_done_callback(self._connection.detached.discard)
 
     def check_timeouts(self, now: float) -> None:
         """Reset the stream if the client has stopped sending its request or reading its response."""
@@ -259,6 +264,7 @@ class Http2Connection(Http2Link):
 
     Attributes:
         fail_request: Responds to a request that cannot be read, in the format that its client expects.
+        detached: The handlers that continue after their stream was reset. They count toward `max_streams`.
     """
 
     streams: dict[int, Any]
@@ -276,6 +282,7 @@ class Http2Connection(Http2Link):
         self.is_tls = False
         self.certificate: Mapping[str, Any] = {}
         self.decoder = RequestDecoder()
+        self.detached: set[asyncio.Task[None]] = set()
         self._outflow: Outflow
         self._opened_at = self._active_at = self.loop.time()
         self._handshake_by = self._opened_at + settings.limits.handshake_timeout_s
@@ -320,6 +327,9 @@ class Http2Connection(Http2Link):
         self._handshake_by = math.inf
 
     def on_request(self, stream: int, headers: RawHeaders, is_last: bool) -> None:
+        if self.detached and len(self.detached) + len(self.streams) >= self.limits.max_streams:
+            self.reset(stream, ResetCode.REFUSED_STREAM)
+            return
         # With header compression, one byte can repeat a large header, so a small request could occupy much memory.
         # Keep only the headers that are needed to reject it.
         if len(headers) > _FEW_HEADERS and sum(len(value) for _, value in headers) > self.max_header_bytes:
