@@ -50,7 +50,7 @@ _DUE = """SELECT due.*,
 FROM (
     SELECT number, id, message_key, topic, format, CASE WHEN length(body) <= 65536 THEN body END AS body,
     sent_at, due_at, error FROM rpcfw_outbox AS own
-    WHERE application = :application AND NOT ({skips}) AND NOT EXISTS (
+    WHERE application = :application AND due_at <= :now AND NOT ({skips}) AND NOT EXISTS (
         SELECT 1 FROM rpcfw_outbox AS other
         WHERE other.message_key = own.message_key AND other.application = own.application AND other.due_at > :now
         {no_join}
