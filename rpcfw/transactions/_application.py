@@ -35,7 +35,7 @@ from rpcfw.transactions._log import Status, statuses
 from rpcfw.transactions._markers import Step, guard_implementation
 from rpcfw.transactions._outbox import Outbox, Route, Sink, Topic
 from rpcfw.transactions._participant import Participant
-from rpcfw.transactions._store import Reserved, Store, check_name, fetch, time_limit
+from rpcfw.transactions._store import Reserved, Store, check_name, fetch, is_extended, time_limit
 from rpcfw.transactions.coordinator.delivery import RETRY_S
 from rpcfw.transactions.coordinator.machine import Message
 from rpcfw.transport import MemoryTransport
@@ -318,8 +318,8 @@ class Transactions:
 
     def _expect_before_commit(self, session: object, call: ExpectedCall) -> None:
         """Make a session's commit fail if `call` is never awaited. Only `SqlAlchemyStore` supports this."""
-        if expect := getattr(self._store, "_expect_before_commit", None):
-            expect(session, call)
+        if is_extended(self._store):
+            self._store._expect_before_commit(session, call)
 
     def send_sync(self, session: Any, topic: Topic[T], message: T, *, key: str | None = None) -> str:
         """Add a message to the outbox through a sync SQLAlchemy `Session`, and return its ID. See `send`.
@@ -356,9 +356,10 @@ class Transactions:
             )
         message_id = message_id if isinstance(message_id, str) else bytes(message_id)
         async with time_limit():
-            # `SqlAlchemyStore` records the message in the session's own schema, if that has the library's tables.
-            join_tenant = getattr(self._store, "_join_tenant", None)
-            connection = await (join_tenant(session, consumer) if join_tenant else self._store.join(session))
+            if is_extended(self._store):
+                connection = await self._store._join_tenant(session, consumer)
+            else:
+                connection = await self._store.join(session)
             return await self._participant.claim_message(connection, f"{self.name}/{consumer}", message_id)
 
     async def __aenter__(self) -> Self:
@@ -377,7 +378,8 @@ class Transactions:
             # If this object is started during a call, its background tasks must not inherit that call or its caller.
             with outside_call():
                 await stack.enter_async_context(self._instance.running())
-            await self._participant.open(self._instance.pools.other, getattr(self._store, "_location", ""))
+            location = self._store._location if is_extended(self._store) else ""
+            await self._participant.open(self._instance.pools.other, location)
             self._running = stack.pop_all()
         return self
 

@@ -54,6 +54,7 @@ class Instance:
     ) -> None:
         self.outbox = outbox
         self._handovers = 0
+        self._has_relay = False
         self.gauges: list[tuple[str, str, str, float]] = []
         self._store = store
         self._name = outbox.application
@@ -69,6 +70,7 @@ class Instance:
         reserve = functools.partial(Reserved, self._store, self._lease_s)
         self.pools = Pools(lease=reserve(1), log=reserve(1), other=reserve(3), status=reserve(3))
         self._relay = Relay(self.outbox, self.pools.other)
+        self._has_relay = True
         async with contextlib.AsyncExitStack() as stack:
             for pool in self.pools:
                 stack.push_async_callback(pool.aclose)
@@ -101,7 +103,7 @@ class Instance:
     def pause(self) -> None:
         """Start no more sinks and follow-ups, so that the server can wait for the running ones."""
         # A server can shut down without having started, and `running` has then not created the relay.
-        if hasattr(self, "_relay"):
+        if self._has_relay:
             self._relay.is_paused = True
 
     async def _stop(self) -> None:

@@ -26,6 +26,7 @@ from rpcfw.transactions._store import (
     Values,
     check_name,
     insert,
+    is_extended,
     listed,
     new_id,
     now_ms,
@@ -126,14 +127,13 @@ class Outbox:
 
     def send_sync(self, session: Any, topic: Topic[T], message: T, key: str | None) -> str:
         """Add a message to the transaction of a sync session, from any thread, and return its ID."""
-        join = getattr(self._store, "_join_sync", None)
-        if join is None:
+        if not is_extended(self._store):
             raise TypeError(
                 f"send_sync requires a SqlAlchemyStore, not {type(self._store).__name__}; use send"
             )
         id = new_id()
         statements = self._statements(id, topic, message, key)
-        connection = join(session)
+        connection = self._store._join_sync(session)
         for statement, values in statements:
             connection.run(statement, values)
         if self.relay_loop is not None:

@@ -8,13 +8,14 @@ import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol, TypeGuard, TypeVar
 
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.clock import wall_clock
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
+from rpcfw.transactions._awaiting import ExpectedCall
 
 T = TypeVar("T")
 Values = Mapping[str, Any]
@@ -85,6 +86,53 @@ class Store(Protocol):
         """Release the store's resources."""
 
 
+class BlockingConnection(Protocol):
+    """The transaction of a sync session."""
+
+    def run(self, sql: str, values: Values | list[Values]) -> object:
+        """Run a statement in the current thread."""
+        ...
+
+
+class ExtendedStore(Store, Protocol):
+    """The features that `SqlAlchemyStore` adds to `Store`. The library also works without them."""
+
+    _location: str
+    """The names of the database and its schema, which distinguish it from a copy."""
+
+    def _reserve(self, idle_s: float) -> ExtendedStore:
+        """Return a store with its own pool, whose transactions the database ends after `idle_s` idle seconds."""
+        ...
+
+    async def _close_idle(self) -> None:
+        """Close the idle connections of a store from `_reserve`."""
+
+    def _for_steps(self) -> Store:
+        """Return a store with its own pool if the shared pool is busy, and otherwise this store."""
+        ...
+
+    def _join_sync(self, session: object) -> BlockingConnection:
+        """Return the transaction of a sync session, without an event loop."""
+        ...
+
+    async def _join_tenant(self, session: Any, consumer: str) -> Connection:
+        """Return a session's transaction, which uses the session's own schema if that has the library's tables."""
+        ...
+
+    def _expect_before_commit(self, session: object, call: ExpectedCall) -> None:
+        """Make a session's commit fail if `call` is never awaited."""
+
+    def _is_unreachable(self, error: Exception) -> bool:
+        """Return whether an error is a failed or lost connection."""
+        ...
+
+
+def is_extended(store: Store) -> TypeGuard[ExtendedStore]:
+    """Return whether a store is a `SqlAlchemyStore`, or delegates to one."""
+    # Since Python 3.12, `isinstance` with a protocol misses a wrapper that delegates with `__getattr__`.
+    return hasattr(store, ExtendedStore._join_tenant.__name__)
+
+
 class Reserved:
     """Connections that are reserved for the library's own transactions, so that user code cannot exhaust them.
 
@@ -95,10 +143,12 @@ class Reserved:
 
     def __init__(self, store: Store, lease_s: float, connections: int = 1) -> None:
         self.dialect = store.dialect
-        self._shared = store
         # Only `SqlAlchemyStore` can create a separate pool. With a custom store, the connections are shared after all.
         # `_reserve` takes an idle timeout, which frees the locks of a silent connection before the lease expires.
-        self._store: Store = getattr(store, "_reserve", lambda _: store)(max(lease_s / 2, 1.0))
+        self._own: ExtendedStore | None = None
+        self._store = store
+        if is_extended(store):
+            self._store = self._own = store._reserve(max(lease_s / 2, 1.0))
         # The timeout of a first attempt follows the duration of recent transactions, within these bounds.
         self._min_first_s = min(max(lease_s / 3, 1.0), 3.0)
         self._max_first_s = min(lease_s / 2, 10.0)
@@ -117,8 +167,8 @@ class Reserved:
             is_retry = timeout_s > first_s
             # The abandoned attempt may still hold locks, which `end_stalled` frees.
             if is_retry:
-                if self._store is not self._shared:  # the other open connections may be silent too
-                    await self._store._close_idle()  # type: ignore[attr-defined]
+                if self._own is not None:  # the other open connections may be silent too
+                    await self._own._close_idle()
                 await end_stalled(self._store)
             start = now()
             result = await transact(self._store, work)
@@ -146,8 +196,8 @@ class Reserved:
         """Close the connections."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=2.0)
-        if self._store is not self._shared:
-            await self._store.close()
+        if self._own is not None:
+            await self._own.close()
 
 
 def stall_limit(limit_s: float) -> str:

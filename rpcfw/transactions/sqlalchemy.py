@@ -47,12 +47,21 @@ except ImportError as missing:
 from rpcfw._core import interface as _interface  # noqa: F401  # loads the package before its submodule
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.runtime.shielding import shielded
+from rpcfw.transactions._awaiting import ExpectedCall
 from rpcfw.transactions._sessions import (
     SyncConnection,
     expect_before_commit,
     sync_session_of,
 )
-from rpcfw.transactions._store import MAX_NAME_CHARS, TIMEOUT_S, Connection, Values, stall_limit, time_limit
+from rpcfw.transactions._store import (
+    MAX_NAME_CHARS,
+    TIMEOUT_S,
+    Connection,
+    ExtendedStore,
+    Values,
+    stall_limit,
+    time_limit,
+)
 
 __all__ = ["SqlAlchemyStore", "metadata"]
 
@@ -144,6 +153,10 @@ _ENDED = (
     "the method ended its own transaction; raise an error instead of rolling back, or use "
     "`async with session.begin_nested()` for statements that may fail"
 )
+_BLOCK_ENDED = (
+    "a `transactions.begin()` block ended its own transaction with rollback() or a caught database error, so it "
+    "cannot commit; to discard its changes, let an exception leave the block, or make them in `session.begin_nested()`"
+)
 _FIND_DATABASE_NAME = {
     "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'",
     "postgresql": "SELECT current_database()",
@@ -175,9 +188,6 @@ class SqlAlchemyStore:
         store = SqlAlchemyStore("postgresql://localhost/shop")
         ```
     """
-
-    # `Transactions` looks this up by name, to detect a `send` or `is_new` that was never awaited.
-    _expect_before_commit = staticmethod(expect_before_commit)
 
     def __init__(
         self, database: str | AsyncEngine | async_sessionmaker[Any], *, create_tables: bool = True
@@ -273,7 +283,7 @@ class SqlAlchemyStore:
         self._own_pools.add(own._pool)
         return own
 
-    def _for_steps(self) -> SqlAlchemyStore:
+    def _for_steps(self) -> ExtendedStore:
         """Return a store with its own pool if the engine's pool is busy, and otherwise this store.
 
         `Participant.avoid_pool_deadlock` calls this, and explains the deadlock.
@@ -399,6 +409,9 @@ class SqlAlchemyStore:
         ):
             connection.prefix = ""
         return connection  # type: ignore[no-any-return]
+
+    def _expect_before_commit(self, session: object, call: ExpectedCall) -> None:
+        expect_before_commit(session, call)
 
     def _is_unreachable(self, error: Exception) -> bool:
         """Return whether an error is a failed or lost connection, which `Participant` reports as UNAVAILABLE."""
@@ -545,7 +558,7 @@ class _Connection:
 
         def before_commit(session: Session) -> None:
             if self._cannot_commit:
-                raise RuntimeError(_ENDED)
+                raise RuntimeError(_BLOCK_ENDED)
             self.set_timeout(TIMEOUT_S)
             if not session.in_nested_transaction():
                 # `after_commit` resets this, so it only stays set if the commit fails.
@@ -587,6 +600,8 @@ class _Connection:
     def commit(self) -> None:
         if self._session is not None and self._is_active():
             self._session.sync_session.commit()  # this releases its savepoints and runs its event handlers
+        if self._cannot_commit:
+            raise RuntimeError(_BLOCK_ENDED)
         if not self._is_active():
             raise RuntimeError(_ENDED)
         self._sync.commit()
