@@ -17,6 +17,7 @@ from rpcfw._core.call import Call
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.principal import NOBODY, Principal
+from rpcfw._core.response_changes import ResponseContext
 
 CALLER = ":caller="
 """The prefix of the note that holds the caller."""
@@ -72,7 +73,7 @@ class _CommandCall(Call, frozen=True, eq=False):
 
 
 @dataclasses.dataclass
-class _Context:
+class _Context(ResponseContext):
     """Replaces the server's context of a call, because a replicated command has no connection."""
 
     principal: Principal
