@@ -43,7 +43,7 @@ class Endpoint:
         host: The host name or IP address. Empty for ``unix``, and the endpoint's name for ``mem``.
         port: The port. When listening, 0 picks a free port. It is 0 for ``unix``, and for ``mem`` unless the
             name ends with a port, as in ``mem://shop:5``.
-        path: The socket path for ``unix``, and empty otherwise. In a URL, it is not percent-encoded.
+        path: The socket path for ``unix``, and empty otherwise.
         weight: The relative share of calls for load balancing, 0 or more. Defaults to 100.
         labels: The remaining query parameters, such as the zone, the tag and transport options.
 
@@ -101,7 +101,8 @@ class Endpoint:
     def address(self) -> str:
         """The URL without its query. It identifies the endpoint in logs, tables and errors."""
         if self.scheme == "unix":
-            return f"unix://{''.join(map(_path_character, self.path))}"
+            # `parse` does not decode this. Neither can change, because Raft and traffic rules store addresses.
+            return f"unix://{quote(self.path)}"
         if self.scheme == "mem":
             return f"mem://{self.host}"
         host = f"[{self.host}]" if ":" in self.host else self.host
@@ -121,13 +122,6 @@ def with_protocol(endpoint: Endpoint) -> Endpoint:
     if scheme and endpoint.labels.get("protocol") == "grpc":
         return dataclasses.replace(endpoint, scheme=scheme)
     return endpoint
-
-
-def _path_character(character: str) -> str:
-    """Escape a character of a socket path only if a URL cannot hold it, because `parse` reads paths literally."""
-    if character.isprintable() and character not in "?#":
-        return character
-    return quote(character)
 
 
 def _location_of(parts: SplitResult) -> tuple[str, int, str]:

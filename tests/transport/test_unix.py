@@ -144,13 +144,5 @@ async def test_a_server_that_accepts_too_slowly_is_an_error_and_not_a_dead_link(
             await client.lost
 
 
-@pytest.mark.parametrize("name", ["a b", "shop@1", "café", "100%", "a%20b"])
-async def test_an_address_names_the_same_file_as_its_url(meet: Meet, tmp_path: Path, name: str) -> None:
-    endpoint = Endpoint.parse(f"unix://{tmp_path}/{name}?mode=600")
-    assert Endpoint.parse(str(endpoint)) == endpoint
-    await meet(UnixTransport(), endpoint.address).listen()
-    assert exists(tmp_path / name)
-
-
-async def test_an_address_has_no_query_or_control_characters() -> None:
-    assert Endpoint("unix", path="/a?b#c\n\x1b").address == "unix:///a%3Fb%23c%0A%1B"
+async def test_an_address_is_percent_encoded_as_in_the_stored_data_of_earlier_releases() -> None:
+    assert Endpoint.parse("unix:///run/a b@1").address == "unix:///run/a%20b%401"

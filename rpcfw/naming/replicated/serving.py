@@ -6,7 +6,6 @@ import contextlib
 import os
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
-from urllib.parse import quote
 
 import msgspec
 
@@ -89,7 +88,7 @@ def serve(  # noqa: PLR0913
         ```
     """
     endpoints = [Endpoint.parse(one) for one in ([listen] if isinstance(listen, str | Endpoint) else listen)]
-    members = {_member_address(endpoint): endpoint for endpoint in map(Endpoint.parse, peers)}
+    members = {endpoint.address: endpoint for endpoint in map(Endpoint.parse, peers)}
     check_lease(lease_s)
     own = own_address(endpoints, [*members], advertise)
     bounds = bounds or RegistryLimits()
@@ -130,26 +129,19 @@ def serve(  # noqa: PLR0913
     return server
 
 
-def _member_address(endpoint: Endpoint) -> str:
-    """Return the address that identifies a member in stored data, in which a socket path is percent-encoded."""
-    if endpoint.scheme == "unix":
-        return f"unix://{quote(endpoint.path)}"
-    return endpoint.address
-
-
 def own_address(
     listen: Sequence[Endpoint], peers: Sequence[str], advertise: str | Endpoint | None = None
 ) -> str:
     """Return this member's address in `peers`. Raises `ValueError` if there is none."""
     known = ", ".join(peers)
     if advertise is not None:
-        own = _member_address(Endpoint.parse(advertise))
+        own = Endpoint.parse(advertise).address
         if own not in peers:
             raise ValueError(f"the advertised address must be one of the peers ({known}), got {own}")
         return own
     for endpoint in listen:
-        if (own := _member_address(endpoint)) in peers:
-            return own
+        if endpoint.address in peers:
+            return endpoint.address
     addresses = ", ".join(endpoint.address for endpoint in listen)
     raise ValueError(
         f"the listen address {addresses} is not one of the peers ({known}); add it to the peers, or set this "
