@@ -51,6 +51,8 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 _Fields = tuple[tuple[str, bool], ...]
 """Names of an error's fields, and whether each is required."""
+_CHECKED_CALLS = 10
+"""How many calls of each method a stub searches for unknown fields. A search can take longer than the call."""
 _warned: set[tuple[str, str]] = set()
 """The method and class of each unknown field that has been logged."""
 
@@ -147,6 +149,7 @@ class GenericStub(Stub):
     def __init__(self, client: Caller, spec: ServiceSpec) -> None:
         super().__init__(caller_for(spec, client))
         self.spec = spec
+        self._checked_calls: dict[str, int] = {}  # by method, and shared with copies of this stub
 
     @as_coroutine_function
     def call(self, method: str, /, **arguments: Any) -> Awaitable[Any]:
@@ -180,7 +183,10 @@ class GenericStub(Stub):
         return ReplyStream(spec.path, lambda: remover.stream(self._call(spec, bound)))
 
     def _bind(self, method: MethodSpec, arguments: dict[str, Any]) -> tuple[Any, ...]:
-        if "protobuf" not in self.spec.schema:  # the protobuf codec rejects unknown fields itself
+        checked = self._checked_calls.get(method.path, 0)
+        # The protobuf codec rejects unknown fields itself.
+        if checked < _CHECKED_CALLS and "protobuf" not in self.spec.schema:
+            self._checked_calls[method.path] = checked + 1
             _warn_of_unknown_fields(method, arguments)
         return bind_arguments(method, (), arguments)
 
@@ -218,7 +224,6 @@ def _warn_of_unknown_fields(method: MethodSpec, arguments: Mapping[str, object])
             )
 
 
-@functools.lru_cache(maxsize=1024)
 def _parameters_with_classes(method: MethodSpec) -> list[tuple[str, Schema]]:
     return [
         (each["name"], each["type"])

@@ -40,7 +40,7 @@ def unknown_fields(
             classes = [definitions[each["name"]] for each in types if each["kind"] == "ref"]
             of_maps = [each["values"] for each in types if each["kind"] == "map"]
             fields = _fields(classes)
-            is_open = not classes or of_maps or any(map(_keeps_extra_fields, types))
+            is_open = not classes or of_maps or any(map(_may_read_other_keys, types))
             if not is_open and (unknown := [key for key in part if key not in fields]):
                 yield UnknownField(unknown[0], " | ".join(cls["name"] for cls in classes), [*fields])
             inner = ((item, fields.get(key, []) + of_maps) for key, item in part.items())
@@ -72,8 +72,9 @@ def _fields(classes: Sequence[Schema]) -> dict[str, list[Schema]]:
     return fields
 
 
-def _keeps_extra_fields(schema: Schema) -> bool:
-    return any(name == "extra_fields" for name, _ in schema.get("rules", ()))
+def _may_read_other_keys(schema: Schema) -> bool:
+    """Return whether a class keeps extra fields, or has a validator, which may receive the raw dict."""
+    return any(name in ("extra_fields", "function") for name, _ in schema.get("rules", ()))
 
 
 def _item_types(types: Sequence[Schema], index: int) -> list[Schema]:
