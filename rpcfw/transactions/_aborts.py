@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 
 from rpcfw._core.failures.public import public_view
+from rpcfw._protocols.dispatcher.outcomes import DOWNSTREAM_VIEWS, UNDECLARED
 from rpcfw.errors import Code, Origin, RpcError, ServiceError, error_info
 from rpcfw.transactions._context import Aborted
 from rpcfw.transactions._store import describe, printable
@@ -74,4 +75,7 @@ def _public_message(error: RpcError) -> str:
         return DOWNSTREAM_FAILED
     if view := public_view(error):
         return view.message
+    only_names_class = error.message.endswith(UNDECLARED)
+    if error.origin is Origin.REMOTE and error.code in DOWNSTREAM_VIEWS and not only_names_class:
+        return DOWNSTREAM_VIEWS[error.code].message
     return error.message

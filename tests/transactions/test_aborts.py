@@ -135,3 +135,24 @@ async def test_an_outage_while_the_id_is_stored_is_unavailable(file, tmp_path, m
     assert isinstance(caught.value.__cause__, OSError)
     assert "secret host" not in str(caught.value)
     assert "secret host" in caplog.text
+
+
+async def test_a_reason_hides_the_private_message_of_a_step(file, tmp_path):
+    cases = [
+        (Code.INTERNAL, "internal server error"),
+        (Code.UNKNOWN, "internal server error"),
+        (Code.UNAUTHENTICATED, "the credentials are missing or invalid"),
+    ]
+    async with App(file, tmp_path) as app:
+        for code, message in cases:
+            app.service.hooks["pay"] = raising(rpcfw.RpcError(code, "secret"))
+            with pytest.raises(tx.Aborted):
+                async with app.saga() as id:
+                    await app.stub.pay(ORDER)
+            assert await reason_of(app, id) == ("Shop/pay", code.name, message)
+        app.service.hooks["pay"] = raising(KeyError("secret"))
+        with pytest.raises(tx.Aborted):
+            async with app.saga() as id:
+                await app.stub.pay(ORDER)
+        _, _, message = await reason_of(app, id)
+        assert message == "Shop/pay failed with KeyError; see the server's log for the traceback"

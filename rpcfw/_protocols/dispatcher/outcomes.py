@@ -31,7 +31,7 @@ logger = get_logger("rpcfw")
 
 UNDECLARED = "; see the server's log for the traceback"
 """The end of the message for an undeclared exception."""
-_DOWNSTREAM_VIEWS = {
+DOWNSTREAM_VIEWS = {
     Code.UNKNOWN: PublicView(INTERNAL_ERROR, logging.INFO),
     Code.INTERNAL: PublicView(INTERNAL_ERROR, logging.INFO),
     Code.UNAUTHENTICATED: PublicView("the credentials are missing or invalid", logging.INFO),
@@ -125,7 +125,7 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
             answer.code, answer.message, {**answer.details, "outcome": "unknown"}, executed=answer.executed
         )
     if error.origin is Origin.REMOTE:
-        with_view(answer, _DOWNSTREAM_VIEWS.get(error.code))
+        with_view(answer, DOWNSTREAM_VIEWS.get(error.code))
     if dev or not (error.origin is Origin.CONNECTION or error.names_nodes):
         return answer
     counting_repeats(logger, path, error).warning(
