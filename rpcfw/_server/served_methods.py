@@ -14,8 +14,8 @@ from rpcfw._core.checks.capabilities import provides
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import MethodSpec, ServiceSpec, implemented_spec, spec_of, specs_of
 from rpcfw._core.interface.dependencies import warn_once
-from rpcfw._core.interface.hooks import issuers_of
 from rpcfw._core.interface.markers import Guard
+from rpcfw._core.interface.spec import issuers_of
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.response_changes import replay_guards

@@ -24,7 +24,7 @@ from rpcfw._core.checks.arguments import (
 from rpcfw._core.checks.capabilities import inherits
 from rpcfw._core.endpoint import DEFAULT_LISTEN, LOCAL_URL, Endpoint
 from rpcfw._core.interface import check_handled
-from rpcfw._core.interface.hooks import ServerHooks
+from rpcfw._core.interface.spec import ServerHooks
 from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observation import attached, check_observers
 from rpcfw._core.observers.observer import Observer

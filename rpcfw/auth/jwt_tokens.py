@@ -18,7 +18,7 @@ import jwt
 
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_mapping, check_number
-from rpcfw._core.interface.hooks import IssuerList
+from rpcfw._core.interface.spec import IssuerList
 from rpcfw._core.principal import Principal
 from rpcfw._core.runtime.clock import wall_clock
 from rpcfw.auth.credentials import credentials_in, is_date, refused, token_hash, unverified_claims

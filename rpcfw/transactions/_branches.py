@@ -10,7 +10,7 @@ import msgspec
 
 from rpcfw._core.call import Handler, Middleware, chain, current_call
 from rpcfw._core.interface import MethodSpec, method, service, spec_of
-from rpcfw._core.interface.hooks import InternalService
+from rpcfw._core.interface.spec import InternalService
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.auth import login

@@ -12,8 +12,8 @@ from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import MethodSpec, Schema, local
 from rpcfw._core.interface.dependencies import dependencies_of
-from rpcfw._core.interface.hooks import ContractMarker
 from rpcfw._core.interface.markers import _class_body
+from rpcfw._core.interface.spec import ContractMarker
 from rpcfw.errors import InterfaceError
 from rpcfw.transactions._context import (
     callers_transaction,

@@ -15,13 +15,12 @@ from rpcfw._core.custom_types.messages import files_of
 from rpcfw._core.hints import without_annotations
 from rpcfw._core.interface.declare import spec_of
 from rpcfw._core.interface.describer import Describer
-from rpcfw._core.interface.hooks import ContractMarker
 from rpcfw._core.interface.http_mapping import status_of_declared
 from rpcfw._core.interface.kinds import Schema
 from rpcfw._core.interface.markers import guards_in
 from rpcfw._core.interface.rules import function_name
 from rpcfw._core.interface.schema import method_schema, service_schema
-from rpcfw._core.interface.spec import MethodSpec, ServiceSpec
+from rpcfw._core.interface.spec import ContractMarker, MethodSpec, ServiceSpec
 from rpcfw._core.tree import Model, PydanticClass, Reach, Record
 from rpcfw._core.tree.classes import config_of
 from rpcfw.errors import InterfaceError, error_info

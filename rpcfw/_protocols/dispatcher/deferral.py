@@ -12,7 +12,7 @@ from typing import Any
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.capabilities import inherits
 from rpcfw._core.interface import MethodSpec
-from rpcfw._core.interface.hooks import ServerHooks
+from rpcfw._core.interface.spec import ServerHooks
 from rpcfw._core.results import context_of
 from rpcfw._core.undecoded import UndecodedCall
 from rpcfw.errors import RpcError

@@ -12,7 +12,7 @@ import msgspec
 from rpcfw._core.call import Call
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.interface.dependencies import warn_once
-from rpcfw._core.interface.hooks import issuers_of
+from rpcfw._core.interface.spec import issuers_of
 from rpcfw._core.principal import Principal
 from rpcfw._protocols.http.errors import JSON_HEADERS, HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange

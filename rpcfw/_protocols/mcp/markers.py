@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar, overload
 
 from rpcfw._core.interface import MethodSpec, Schema
-from rpcfw._core.interface.hooks import ContractMarker
+from rpcfw._core.interface.spec import ContractMarker
 from rpcfw.errors import InterfaceError
 
 F = TypeVar("F", bound=Callable[..., Any])

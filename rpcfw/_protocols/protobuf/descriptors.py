@@ -17,8 +17,8 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 
 from rpcfw._core.custom_types import MessageType
 from rpcfw._core.interface import MethodSpec, Schema, ServiceSpec
-from rpcfw._core.interface.hooks import is_reserved
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
+from rpcfw._core.interface.spec import is_reserved
 from rpcfw._core.text.method_names import pascal_case
 from rpcfw._core.text.module_files import LOCK_SUFFIX, lock_path
 from rpcfw._core.tree import Custom, Node, node_of

@@ -10,7 +10,7 @@ from typing import Any, Final, Self
 
 from rpcfw._core.custom_types.message_pools import GENERATED
 from rpcfw._core.interface import MethodSpec, Schema
-from rpcfw._core.interface.hooks import ContractMarker
+from rpcfw._core.interface.spec import ContractMarker
 from rpcfw._imports import import_module
 
 BOUND: Final[dict[type, Callable[[], Any]]] = {}

@@ -10,7 +10,7 @@ from typing import Any
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.interface import ServiceSpec
-from rpcfw._core.interface.hooks import ServerHooks
+from rpcfw._core.interface.spec import ServerHooks
 from rpcfw._core.text.method_names import selectors
 from rpcfw.config.config import default_sources
 from rpcfw.config.rules.calls import Subscription, log_unmatched

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Sequence
 
 from rpcfw._core.interface import MethodSpec, ServiceSpec, specs_of
-from rpcfw._core.interface.hooks import is_reserved
+from rpcfw._core.interface.spec import is_reserved
 from rpcfw._core.text.method_names import find_method
 
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from rpcfw._core.interface import Marker, MethodSpec, Schema
-from rpcfw._core.interface.hooks import ContractMarker
 from rpcfw._core.interface.http_mapping import PARAMETER
+from rpcfw._core.interface.spec import ContractMarker
 from rpcfw._core.method_codec import codec_of
 from rpcfw._protocols.http.encodings import parse_content_type
 from rpcfw._protocols.http.fastapi_parameters import check_parameters, with_default
