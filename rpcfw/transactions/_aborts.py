@@ -56,7 +56,7 @@ def reason_for(error: BaseException, step: str) -> AbortReason:
         return AbortReason(step, Code.CANCELLED.name, "it was cancelled")
     with contextlib.suppress(Exception):  # an error whose `__str__` fails must not prevent the abort
         if isinstance(error, RpcError):
-            return AbortReason(step, error.code.name, printable(_public_message(error)))
+            return AbortReason(step, error.code.name, printable(public_message(error)))
         if isinstance(error, Aborted):
             return AbortReason(step, Code.ABORTED.name, printable(error.cause))
         if isinstance(error, ServiceError):
@@ -65,13 +65,14 @@ def reason_for(error: BaseException, step: str) -> AbortReason:
     return AbortReason(step, Code.UNKNOWN.name, f"{type(error).__name__}; {SEE_LOG}")
 
 
-def may_name_servers(error: RpcError) -> bool:
+def _may_name_servers(error: RpcError) -> bool:
     """Return whether an error's message may contain the addresses of internal servers."""
     return error.names_nodes or error.origin is Origin.CONNECTION or "://" in describe(error)
 
 
-def _public_message(error: RpcError) -> str:
-    if may_name_servers(error):
+def public_message(error: RpcError) -> str:
+    """Return the message that outside callers may see for an error."""
+    if _may_name_servers(error):
         return DOWNSTREAM_FAILED
     if view := public_view(error):
         return view.message

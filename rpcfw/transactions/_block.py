@@ -16,12 +16,11 @@ from rpcfw._protocols.dispatcher.outages import reports_outage
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, RpcError, ServiceError, error_info
 from rpcfw.transactions._aborts import (
-    DOWNSTREAM_FAILED,
     SEE_LOG,
     TIMED_OUT,
     Abort,
     AbortReason,
-    may_name_servers,
+    public_message,
     reason_for,
 )
 from rpcfw.transactions._awaiting import ExpectedCall, NeverAwaited, check_awaited
@@ -246,8 +245,8 @@ def _aborted(id: str, error: BaseException) -> Aborted:
     """Return the error for a failed block. It may reach outside callers, so internal details are only logged."""
     cause = describe(error)
     if isinstance(error, RpcError):
-        if may_name_servers(error):
-            cause = f"{error.code.name}: {DOWNSTREAM_FAILED}"
+        if (message := public_message(error)) != error.message:
+            cause = f"{error.code.name}: {message}"
     elif not isinstance(error, ServiceError):
         cause = f"{type(error).__name__}; {SEE_LOG}"
     if cause != describe(error):

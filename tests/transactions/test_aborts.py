@@ -146,9 +146,11 @@ async def test_a_reason_hides_the_private_message_of_a_step(file, tmp_path):
     async with App(file, tmp_path) as app:
         for code, message in cases:
             app.service.hooks["pay"] = raising(rpcfw.RpcError(code, "secret"))
-            with pytest.raises(tx.Aborted):
+            with pytest.raises(tx.Aborted) as caught:
                 async with app.saga() as id:
                     await app.stub.pay(ORDER)
+            assert caught.value.cause == f"{code.name}: {message}"
+            assert "secret" in str(caught.value.__cause__)
             assert await reason_of(app, id) == ("Shop/pay", code.name, message)
         app.service.hooks["pay"] = raising(KeyError("secret"))
         with pytest.raises(tx.Aborted):
