@@ -6,8 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 
-from rpcfw._core.failures.public import public_view
-from rpcfw._protocols.dispatcher.outcomes import DOWNSTREAM_VIEWS, UNDECLARED
+from rpcfw._core.failures.public import DOWNSTREAM_VIEWS, UNDECLARED, public_view
 from rpcfw.errors import Code, Origin, RpcError, ServiceError, error_info
 from rpcfw.transactions._context import Aborted
 from rpcfw.transactions._store import describe, printable

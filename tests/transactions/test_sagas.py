@@ -349,9 +349,10 @@ async def test_an_unauthenticated_step_is_neither_sent_again_nor_undone(file, tm
         return call
 
     async with App(file, tmp_path, server={"middleware": [reject_payments]}) as app:
-        with pytest.raises(tx.Aborted, match="the token has expired"):
+        with pytest.raises(tx.Aborted, match="UNAUTHENTICATED") as caught:
             async with app.saga() as id:
                 await app.stub.pay(ORDER)
+        assert "the token has expired" in str(caught.value.__cause__)
         assert (await app.wait(id)).is_finished
     assert (received.count("pay"), received.count("act")) == (1, 0)
 

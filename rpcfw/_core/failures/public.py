@@ -10,7 +10,7 @@ import logging
 from collections.abc import Sequence
 from typing import Final, NamedTuple, TypeVar
 
-from rpcfw.errors import RpcError
+from rpcfw.errors import Code, RpcError
 
 E = TypeVar("E", bound=RpcError)
 
@@ -40,6 +40,14 @@ AUTHENTICATION_REQUIRED: Final = PublicView(
 
 The error's own message only explains how to configure an rpcfw client, so the server does not log it.
 """
+UNDECLARED: Final = "; see the server's log for the traceback"
+"""The end of the message for an undeclared exception."""
+DOWNSTREAM_VIEWS: Final = {
+    Code.UNKNOWN: PublicView(INTERNAL_ERROR, logging.INFO),
+    Code.INTERNAL: PublicView(INTERNAL_ERROR, logging.INFO),
+    Code.UNAUTHENTICATED: PublicView("the credentials are missing or invalid", logging.INFO),
+}
+"""What the public sees of another service's errors. Those were written for an rpcfw client, and may hold advice."""
 
 
 def public_view(error: BaseException) -> PublicView | None:

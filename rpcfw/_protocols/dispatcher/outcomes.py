@@ -16,7 +16,14 @@ from typing import TypeGuard
 from rpcfw._core.codec import MessageError, MessageTooLarge
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.msgpack import is_sent_as_it_is
-from rpcfw._core.failures.public import INTERNAL_ERROR, PublicView, internal, public_view, with_view
+from rpcfw._core.failures.public import (
+    DOWNSTREAM_VIEWS,
+    UNDECLARED,
+    PublicView,
+    internal,
+    public_view,
+    with_view,
+)
 from rpcfw._core.failures.statuses import translated
 from rpcfw._core.idempotency_keys import is_lost_call
 from rpcfw._core.method_codec import ErrorCodec, MethodCodec
@@ -29,14 +36,6 @@ from rpcfw.errors import REDIRECT_TO, Code, Origin, Redirect, RpcError, ServiceE
 
 logger = get_logger("rpcfw")
 
-UNDECLARED = "; see the server's log for the traceback"
-"""The end of the message for an undeclared exception."""
-DOWNSTREAM_VIEWS = {
-    Code.UNKNOWN: PublicView(INTERNAL_ERROR, logging.INFO),
-    Code.INTERNAL: PublicView(INTERNAL_ERROR, logging.INFO),
-    Code.UNAUTHENTICATED: PublicView("the credentials are missing or invalid", logging.INFO),
-}
-"""What the public sees of another service's errors. Those were written for an rpcfw client, and may hold advice."""
 _SCALAR_TYPES = (str, int, float, type(None))
 _RETRY_DETAILS = ("retry_after_s", "waited_s", "outcome")
 """The error details that clients use to decide whether to retry."""

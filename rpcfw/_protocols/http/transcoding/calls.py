@@ -17,11 +17,10 @@ from google.rpc import error_details_pb2
 
 from rpcfw._core.call import MAX_TIMEOUT_S
 from rpcfw._core.custom_types.message_pools import TypeFinder
-from rpcfw._core.failures.public import public_view
+from rpcfw._core.failures.public import UNDECLARED, public_view
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import Metadata, merge_headers
 from rpcfw._protocols.dispatcher import ServedMethod
-from rpcfw._protocols.dispatcher.outcomes import UNDECLARED
 from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.encodings import BINARY
 from rpcfw._protocols.http.errors import HttpError, InvalidRequest, UnsafeToRetry, error_response
