@@ -416,3 +416,40 @@ def test_a_strict_model_with_a_serializer_accepts_each_member_of_a_union(code):
 
     plan = plan_of(Coded)
     assert repr(plan.decode(plan.encode(Coded(name="a", code=code))).code) == repr(code)
+
+
+@pytest.mark.parametrize("extra", [int, Any])
+@pytest.mark.parametrize("method", ["commit", "in_thread", "watched"])
+@pytest.mark.parametrize("container", CONTAINERS)
+@pytest.mark.parametrize("name", ["iterable", "iterable of models", "encoded iterable in a union"])
+async def test_a_cached_result_keeps_its_items_when_it_is_copied(name, container, method, extra):
+    base, (data, *_) = generate(name, container)
+    model = create_model("Cached", __base__=base, extra=(extra, 0))
+    cached = model(**data)
+
+    @rpcfw.service("kinds.Cache")
+    class Cache:
+        async def commit(self, session: None = rpcfw.Depends(session)) -> model:
+            return cached
+
+        def in_thread(self) -> model:
+            return cached
+
+        async def watched(self) -> model:
+            return cached
+
+    results = []
+
+    def watch(handler):
+        async def handle(call):
+            results.append(await handler(call))
+            return results[-1]
+
+        return handle
+
+    async with (
+        rpcfw.serve(Cache(), middleware=[watch] if method == "watched" else []) as server,
+        rpcfw.connect(server.endpoint, timeout_s=100) as client,
+    ):
+        for _ in range(3):
+            assert contents(await getattr(client.stub(Cache), method)()) == contents(model(**data))
