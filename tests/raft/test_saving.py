@@ -231,6 +231,52 @@ async def test_rpcfw_run_fails_if_it_stops_without_a_snapshot(tmp_path):
         _, errors = await member.communicate()
     assert member.returncode == 1
     assert b"stopped without a snapshot" in errors
+    assert b"contextlib.py" not in errors
+
+
+ENDLESS_SNAPSHOT = """
+import asyncio, threading
+import rpcfw
+from rpcfw.raft.services.saving import Saver
+
+@rpcfw.raft.replicated
+@rpcfw.service
+class Book:
+    async def pay(self) -> int:
+        return 1
+
+async def save(self):
+    if not self.is_stopping:
+        raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, "keep the log")
+    {wait}
+
+Saver.save = save
+"""
+
+
+@pytest.mark.posix("SIGTERM")
+@pytest.mark.parametrize(
+    ("wait", "message"),
+    [
+        pytest.param("threading.Event().wait()", b"", id="blocks", marks=pytest.mark.slow),
+        # A paused process can reach its exit timer before it logs the message.
+        pytest.param("await asyncio.Future()", b"it ran out of time", id="waits", marks=pytest.mark.long),
+    ],
+)
+async def test_rpcfw_run_fails_if_its_last_snapshot_never_ends(wait, message, tmp_path):
+    url = free_url()
+    app = tmp_path / "app.py"
+    app.write_text(ENDLESS_SNAPSHOT.format(wait=wait))
+    arguments = "-m", "rpcfw", "run", app, "--listen", url, "--data", tmp_path / "data", "--grace", "0.1"
+    member = await asyncio.create_subprocess_exec(sys.executable, *arguments, stderr=asyncio.subprocess.PIPE)
+    try:
+        async with rpcfw.connect(url, wait_for_ready=True, timeout_s=120) as client:
+            await client.stub(Book).pay()
+    finally:
+        member.terminate()
+        _, errors = await member.communicate()
+    assert member.returncode == 1
+    assert message in errors
 
 
 @pytest.mark.parametrize("size", [1, 20, 4000])

@@ -29,8 +29,8 @@ from rpcfw._server.server import Server
 from rpcfw.errors import InterfaceError
 
 RPCFW = Path(__file__).resolve().parents[2]
-_MACHINERY = ("importlib", "/asyncio/", "uvloop/")
-"""Path fragments that identify traceback frames from importlib and the event loop."""
+_MACHINERY = ("importlib", "/asyncio/", "uvloop/", "/contextlib.py")
+"""Path fragments that identify traceback frames from importlib, contextlib and the event loop."""
 LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
 
 

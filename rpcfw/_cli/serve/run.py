@@ -234,7 +234,10 @@ async def serve_opened(
         ):
             if not server.endpoints:  # the application's factory may have started the server
                 await _start(server)
-            shutdown.watch(server, has_lifespan=opened.has_lifespan)
+            # With `--data`, the server has a lifespan although the application has none.
+            shutdown.watch(server, has_lifespan=opened.has_lifespan or server.has_lifespan)
+            if server._raft_monitors():
+                shutdown.timeout_code = Exit.FAILED  # until the member has taken its last snapshot
             try:
                 with probes.checking(registrations.checks()) if probes else contextlib.nullcontext():
                     on_serving(server, _announce(server, say if options.log_format == "json" else put))
@@ -245,6 +248,7 @@ async def serve_opened(
                 await shutdown.finished()
                 # the server has already drained; this raises any error from closing its lifespan
                 await server.drain()
+                shutdown.timeout_code = 0
             except BaseException:
                 await server.close()
                 raise

@@ -51,9 +51,13 @@ class Shutdown:
         report: Prints status messages.
         supervised: Whether a supervisor controls the shutdown. Signals may be sent to every process of a service, so a
             worker waits for its supervisor's command first, and never exits immediately on a signal.
+
+    Attributes:
+        timeout_code: The exit code if the shutdown exceeds its time limit.
     """
 
     def __init__(self, report: Callable[[str], None], *, supervised: bool = False) -> None:
+        self.timeout_code = 0
         self._report = report
         self._supervised = supervised
         self._signals = SignalListener(self._signalled)
@@ -155,13 +159,13 @@ class Shutdown:
             server = self._server
         if server is None:
             self._report(f"{reason}: exiting before the server has started")
-            _end_after(CANCELLED_S + PATIENCE_S)
+            self._end_after(CANCELLED_S + PATIENCE_S)
             self._on_loop(self._main_task.cancel)
             return
         grace_s = server.grace_s if grace_s is None else min(grace_s, server.grace_s)
         self._grace_ends_at = self._requested_at + grace_s
         # Allow for each stage in turn: running calls, their cancellation, and the application's cleanup.
-        _end_after(grace_s + CANCELLED_S + (PATIENCE_S if self._has_lifespan else 0.0))
+        self._end_after(grace_s + CANCELLED_S + (PATIENCE_S if self._has_lifespan else 0.0))
         self._report(
             f"{reason}: draining {self._call_count_text()}, for up to {grace_s:g} s; signal again to exit immediately"
         )
@@ -178,6 +182,12 @@ class Shutdown:
         self._forced_exit_code = code
         _after(CANCELLED_S + PATIENCE_S, end_now, code)
         self._on_loop(self._start_stop_task, self._server.close)
+
+    def _end_after(self, delay_s: float) -> None:
+        """Run the `atexit` hooks and end the process after a delay, even if the main thread is blocked."""
+        # Both timers start now, because Python 3.12 cannot start threads while the interpreter exits.
+        _after(delay_s, lambda: _end_stuck(self.timeout_code))
+        _after(delay_s + HOOKS_S, lambda: end_now(self.timeout_code))
 
     def _on_loop(self, function: Callable[..., object], *arguments: object) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed because the server has already stopped
@@ -219,13 +229,6 @@ def _after(delay_s: float, function: Callable[..., object], *arguments: object) 
     timer.daemon = True
     timer.start()
     return timer
-
-
-def _end_after(delay_s: float) -> None:
-    """Run the `atexit` hooks and end the process after a delay, even if the main thread is blocked."""
-    # Both timers start now, because Python 3.12 cannot start threads while the interpreter exits.
-    _after(delay_s, _end_stuck, 0)
-    _after(delay_s + HOOKS_S, end_now, 0)
 
 
 def _join_threads_within(timeout_s: float, code: int) -> None:
