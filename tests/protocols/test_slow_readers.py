@@ -72,6 +72,12 @@ class Site:
             native.sweep()
         await asyncio.sleep(0.001)
 
+    async def skip_until(self, holds):
+        """Let `STALL_S` pass repeatedly, because a late acknowledgment from the kernel counts as progress."""
+        for _ in range(10):
+            await self.skip(STALL_S)
+        await until(holds)
+
     async def read_slowly(self, download, size):
         """Read so slowly that only the kernel's buffer changes within `STALL_S`."""
         for position in range(STEP_BYTES, size + 1, STEP_BYTES):
@@ -123,11 +129,22 @@ async def test_a_stalled_reader_holds_memory_until_it_is_disconnected(address, p
         await site.skip(0)
         await site.skip(STALL_S / 2)
         assert site.budget.used >= SIZE
-        for _ in range(10):
-            await site.skip(STALL_S)
-        await until(lambda: site.connections == 0)
+        await site.skip_until(lambda: site.connections == 0)
         await until(lambda: site.budget.used == 0)
         assert not await asyncio.to_thread(download.read_to, SIZE)
+
+
+@pytest.mark.parametrize("address", ["tcp"], indirect=True)
+@pytest.mark.parametrize("protocol", ["http1", "native"])
+async def test_the_unsent_end_of_a_result_holds_its_memory(address, protocol):
+    # The kernel accepts most of the result, and the rest does not fill the transport's buffer.
+    size = 500_000
+    async with serving(address, size=size) as site:
+        await site.request(protocol)
+        for _ in range(10):
+            await site.skip(0)
+        assert site.budget.used >= size
+        await site.skip_until(lambda: site.connections == 0)
 
 
 @each_protocol
@@ -180,9 +197,7 @@ async def test_an_unsent_item_still_counts_after_the_deadline(address):
         await site.skip(300)
         await site.skip(0)
         assert site.budget.used >= SIZE
-        for _ in range(10):
-            await site.skip(STALL_S)
-        await until(lambda: site.budget.used == 0)
+        await site.skip_until(lambda: site.budget.used == 0)
 
 
 @pytest.mark.one_loop
@@ -193,7 +208,9 @@ async def test_a_stream_fails_if_there_is_no_memory_for_its_item(address, scheme
         serving(address, max_memory_bytes=SIZE // 2) as site,
         rpcfw.connect(f"{scheme}://127.0.0.1:{site.server.endpoint.port}") as client,
     ):
-        with pytest.raises(rpcfw.RpcError, match="not have enough memory") as caught:
+        with pytest.raises(
+            rpcfw.RpcError, match=r"not have enough memory.*increase `max_memory_bytes`"
+        ) as caught:
             await anext(client.stub(Files).endless())
         assert caught.value.code is rpcfw.Code.RESOURCE_EXHAUSTED
         assert caught.value.executed is not False

@@ -259,6 +259,7 @@ class Http1Connection(asyncio.BufferedProtocol):
         # The data that the link has no room for yet. It is empty unless writing is paused.
         self._backlog: list[memoryview] = []
         self._unsent_since = math.inf  # since when every check has found unsent data
+        self._is_emptying = False  # whether writing is paused until the link's buffer is empty
         self._writable = Notifier()
         self._write_paused = self._read_paused = self._is_closing = self._lost = False
 
@@ -312,6 +313,9 @@ class Http1Connection(asyncio.BufferedProtocol):
     def resume_writing(self) -> None:
         self._write_paused = False
         self._outflow.record_read(self._loop.time())
+        if self._is_emptying:
+            self._is_emptying = False
+            self._link.set_write_buffer_limits(high=_WRITE_HIGH_BYTES)
         if self._backlog:
             self._write_backlog()
         if not self._write_paused:
@@ -383,26 +387,34 @@ class Http1Connection(asyncio.BufferedProtocol):
         if self._is_closing or self._link.is_closing():
             return
         if self._backlog or len(body) > _WRITE_HIGH_BYTES:
-            # The end is a copy, because a view in the link's buffer would keep the whole body after its call has ended.
-            parts = data, memoryview(body)[:-_WRITE_HIGH_BYTES], body[-_WRITE_HIGH_BYTES:]
-            self._backlog += [memoryview(part) for part in parts if part]
-            self._write_backlog()
+            self._write_large([memoryview(part) for part in (data, body) if part])
         elif len(body) < _COPY_LIMIT_BYTES or not data:
             self._link.write(data + body)
         else:
             vectored_write(self._link)([data, body])
 
-    def _write_backlog(self) -> None:
-        """Write the backlog until the link's buffer is full."""
+    def _write_large(self, parts: list[memoryview]) -> None:
+        """Write without copying, and keep writing paused for as long as the connection refers to the data."""
         # TLS passes one write of any size on without pausing, and Windows reports no progress within a write.
-        needs_slices = self.is_tls or sys.platform == "win32"
+        if self.is_tls or sys.platform == "win32":
+            self._backlog += parts
+            self._write_backlog()
+            return
+        vectored_write(self._link)(parts)
+        # Even a short view in the link's buffer keeps the whole body in memory.
+        if self._link.get_write_buffer_size():
+            self._is_emptying = True
+            self._link.set_write_buffer_limits(0, 0)
+
+    def _write_backlog(self) -> None:
+        """Write the backlog in slices until the link's buffer is full."""
         backlog = self._backlog
         while backlog and not self._write_paused:
             if self._outflow.is_closing():
                 backlog.clear()
                 return
             part = backlog.pop(0)
-            if needs_slices and len(part) > _WRITE_HIGH_BYTES:
+            if len(part) > _WRITE_HIGH_BYTES:
                 backlog.insert(0, part[_WRITE_HIGH_BYTES:])
                 part = part[:_WRITE_HIGH_BYTES]
             self._link.write(part)

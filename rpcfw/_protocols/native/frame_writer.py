@@ -144,6 +144,8 @@ class FrameWriter(WriteBatcher):
         "_chunked",
         "_chunked_by_stream",
         "_chunks_per_write",
+        "_is_reply_buffered",
+        "_is_tls",
         "_max_chunks_per_write",
         "_pumping",
         "_read_number",
@@ -188,8 +190,9 @@ class FrameWriter(WriteBatcher):
         # The number of chunks in the next write; see `_write_chunks`.
         self._chunks_per_write = 1
         # TLS copies each write into two buffers before it reports congestion, and one of them never shrinks.
-        is_tls = link.get_extra_info("ssl_object") is not None
-        self._max_chunks_per_write = 1 if is_tls else _CHUNKS_PER_TURN
+        self._is_tls = link.get_extra_info("ssl_object") is not None
+        self._max_chunks_per_write = 1 if self._is_tls else _CHUNKS_PER_TURN
+        self._is_reply_buffered = False  # whether writing is paused by the end of a large result
         self._pumping = False
         self.congested = False
         self._closed = False
@@ -245,6 +248,9 @@ class FrameWriter(WriteBatcher):
     def resume(self) -> None:
         """Resume writing after the transport's write buffer has drained."""
         self.congested = False
+        if self._is_reply_buffered:
+            self._is_reply_buffered = False
+            self._link.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         if self._awaiting_copy is not None:
             self._copy_final_frame(self._awaiting_copy)
         self.flush()
@@ -268,7 +274,7 @@ class FrameWriter(WriteBatcher):
 
     def is_sending_reply(self) -> bool:
         """Return whether a large result is still being sent. Stream items do not count."""
-        return any(message.kind == REPLY for message in self._chunked)
+        return self._is_reply_buffered or any(message.kind == REPLY for message in self._chunked)
 
     def sending(self) -> list[int]:
         """Return the streams on which a chunked message is still being sent."""
@@ -438,7 +444,15 @@ class FrameWriter(WriteBatcher):
         elif self._chunks_per_write < self._max_chunks_per_write:
             self._chunks_per_write *= 2
         for message in finished:
+            if message.kind == REPLY and self._link.get_write_buffer_size():
+                self._pause_for_reply()
             self._finish(message, whole=True)
+
+    def _pause_for_reply(self) -> None:
+        """Pause until the transport has sent the end of a result, because its view keeps the whole result in memory."""
+        if not self._is_tls:  # TLS buffers an encrypted copy instead
+            self._link.set_write_buffer_limits(0, 0)
+        self._is_reply_buffered = self.congested
 
     def _take_chunk(self, message: _ChunkedMessage, parts: list[Buffer]) -> bool:
         """Append the next chunk of a message to `parts`, and return whether the message is complete."""
