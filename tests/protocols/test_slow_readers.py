@@ -15,6 +15,7 @@ import pytest
 import trustme
 
 import rpcfw
+from rpcfw._protocols.native.wire.frames import RESET, frame
 from tests.platforms import LOOPS
 from tests.protocols.downloads import PROTOCOLS, Download, Files, serve
 from tests.transport.issue import write_certificate
@@ -145,6 +146,28 @@ async def test_the_unsent_end_of_a_result_holds_its_memory(address, protocol):
             await site.skip(0)
         assert site.budget.used >= size
         await site.skip_until(lambda: site.connections == 0)
+
+
+@pytest.mark.parametrize("address", ["tcp"], indirect=True)
+@pytest.mark.parametrize("size", [500_000, SIZE], ids=["end", "middle"])
+@pytest.mark.parametrize("resumes", [True, False])
+async def test_a_cancelled_result_holds_memory_while_the_transport_refers_to_it(address, size, resumes):
+    async with serving(address, size=size) as site:
+        download = await site.request("native")
+        for _ in range(10):
+            await site.skip(0)
+        download.socket.sendall(frame(RESET, 0, 0, 1, int(rpcfw.Code.CANCELLED), b""))
+        await until(lambda: site.server.running == 0)
+        assert site.budget.used >= size
+        if resumes:
+            download.socket.setblocking(False)
+            while site.budget.used:
+                with contextlib.suppress(BlockingIOError):
+                    download.read_to(size)
+                await site.skip(0)
+            assert site.connections == 1
+        else:
+            await site.skip_until(lambda: site.budget.used == 0)
 
 
 @each_protocol

@@ -289,6 +289,15 @@ class FrameWriter(WriteBatcher):
         """Call `callback` when the large message being sent on a stream has been written or dropped."""
         self._end_of(self._chunked_by_stream[stream]).add_done_callback(lambda _: callback())
 
+    def when_reply_freed(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once the transport no longer refers to any large result that was written or dropped."""
+        if self.congested and self._is_reply_buffered:
+            waiter = self._loop.create_future()
+            waiter.add_done_callback(lambda _: callback(), context=self._context)
+            self._waiting.append(waiter)
+        else:
+            callback()
+
     def _end_of(self, message: _ChunkedMessage) -> asyncio.Future[bool]:
         done = message.done
         if done is None:
@@ -304,6 +313,8 @@ class FrameWriter(WriteBatcher):
         if message is None:
             return False
         self._chunked.remove(message)
+        if message.kind == REPLY and message.started and self._link.get_write_buffer_size():
+            self._pause_for_reply()
         self._finish(message, whole=False)
         return message.started
 
