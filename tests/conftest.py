@@ -213,6 +213,9 @@ def leave_no_task_behind(request: pytest.FixtureRequest) -> None:
 @pytest_asyncio.fixture
 async def _loop_left_empty() -> AsyncIterator[None]:
     yield
+    # A thread of grpcio ends the tasks of its calls, possibly after their channel has been closed.
+    if calls := [task for task in asyncio.all_tasks() if "_AioCall" in repr(task)]:
+        await asyncio.wait(calls, timeout=GRACE_S)
     turns = 0
     while left := asyncio.all_tasks() - {asyncio.current_task()}:
         if turns == TURNS_TO_SETTLE:
