@@ -51,9 +51,10 @@ async def test_a_send_that_is_never_awaited_prevents_the_commit(file, tmp_path, 
             async with AsyncSession(app.store.engine) as db, app.saga():
                 await forget(db)
         app.service.hooks["pay"] = forget
-        with pytest.raises(tx.Aborted, match=problem):
+        with pytest.raises(tx.Aborted, match="INTERNAL") as caught:
             async with app.saga():
                 await app.stub.pay(ORDER)
+        assert problem in str(caught.value.__cause__)
         await app.transactions.wait_idle(60)
         assert await app.value() == 100
         assert "refund" not in app.service.events
