@@ -47,7 +47,7 @@ DOWNSTREAM_VIEWS: Final = {
     Code.INTERNAL: PublicView(INTERNAL_ERROR, logging.INFO),
     Code.UNAUTHENTICATED: PublicView("the credentials are missing or invalid", logging.INFO),
 }
-"""What the public sees of another service's errors. Those were written for an rpcfw client, and may hold advice."""
+"""The public views of downstream errors, whose own messages can contain details for developers."""
 
 
 def public_view(error: BaseException) -> PublicView | None:

@@ -17,7 +17,7 @@ _Typed = tuple[object, Sequence[Schema]]
 
 
 class UnknownField(NamedTuple):
-    """A key of a dict, with the name and the fields of the class that the dict stands for."""
+    """An unknown key in a dict argument, with the name and the fields of the declared class."""
 
     key: object
     owner: str

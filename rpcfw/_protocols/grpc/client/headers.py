@@ -36,32 +36,35 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
         name = _HEADER_OF.get(key, key)
         if name[0] == ":":
             continue  # this entry only has a meaning in the native protocol
-        if name == _SAGA_ID and isinstance(value, str) and (not value.isascii() or value != value.strip()):
-            name += "-bin"
-        if name.endswith("-bin"):
-            value = encode_base64(value if isinstance(value, bytes) else value.encode())
-        elif isinstance(value, bytes) and name != key:
-            # A reserved key has a fixed header name without "-bin", so its bytes are sent as text.
-            value = value.hex()
-        if not _NAME.fullmatch(name) or name in _TRANSPORT:
-            raise _invalid(
-                f"the metadata key {name!r} is invalid or reserved in gRPC; use only a-z, 0-9, '-', '_' and '.'"
-            )
-        if isinstance(value, bytes) or not (
-            value.isascii() and value.isprintable() and value == value.strip()
-        ):
-            fix = f"send other values under the key '{name}-bin'"
-            if name == "idempotency-key":
-                fix = "pass ':key' as bytes"
-            raise _invalid(
-                f"in gRPC, the value of the metadata key {name!r} must be printable ASCII without surrounding spaces; "
-                + fix
-            )
-        headers.append((name.encode(), value.encode()))
+        headers.append(_encode_header(key, name, value))
     if (size := sum(len(name) + len(value) for name, value in headers)) > max_bytes:
         message = f"the metadata is {size:,} bytes, which exceeds the server's limit of {max_bytes:,} bytes"
         raise RpcError(Code.RESOURCE_EXHAUSTED, message, executed=False)
     return headers
+
+
+def _encode_header(key: str, name: str, value: str | bytes) -> tuple[bytes, bytes]:
+    """Encode the value of a metadata key as the header `name`. Raises RpcError if gRPC does not allow it."""
+    if name == _SAGA_ID and isinstance(value, str) and (not value.isascii() or value != value.strip()):
+        name += "-bin"
+    if name.endswith("-bin"):
+        value = encode_base64(value if isinstance(value, bytes) else value.encode())
+    elif isinstance(value, bytes) and name != key:
+        # A reserved key has a fixed header name without "-bin", so its bytes are sent as text.
+        value = value.hex()
+    if not _NAME.fullmatch(name) or name in _TRANSPORT:
+        raise _invalid(
+            f"the metadata key {name!r} is invalid or reserved in gRPC; use only a-z, 0-9, '-', '_' and '.'"
+        )
+    if isinstance(value, bytes) or not (value.isascii() and value.isprintable() and value == value.strip()):
+        fix = f"send other values under the key '{name}-bin'"
+        if name == "idempotency-key":
+            fix = "pass ':key' as bytes"
+        raise _invalid(
+            f"in gRPC, the value of the metadata key {name!r} must be printable ASCII without surrounding spaces; "
+            + fix
+        )
+    return name.encode(), value.encode()
 
 
 def _sent_parts(value: str | bytes) -> Iterable[str | bytes]:
