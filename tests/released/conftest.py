@@ -6,10 +6,20 @@ collect_ignore_glob = ["r20*"]
 
 REPEATED_MODULES = {
     "r2026_12_5": {"test_billing", "test_registries", "test_rules", "test_state", "test_web", "test_wire"},
+    "r2027_01": {
+        *("test_billing", "test_programs", "test_registries", "test_replicated", "test_rules"),
+        *("test_sagas", "test_state", "test_web", "test_wire"),
+    },
 }
 """For each release, the expensive modules whose scenarios already run with the recordings of its predecessor."""
 NEW_CASES = {
     "r2026_12_5": ("untagged_unions", "pydantic_dataclasses", "time_input_and_cookie", "openapi"),
+    "r2027_01": (
+        *("excluded_fields", "iterables_and_union_keys", "generic_pages", "same_names"),
+        *("exclude_unset", "exclude_none", "openapi"),
+        *("abort_reasons", "first_calls", "http_disconnect", "model_fields", "generated_stubs"),
+        *("detailed_schema", "protobuf_schema", "stored_lock"),
+    ),
 }
 """For each release, parts of the test names in its repeated modules that cover something new."""
 

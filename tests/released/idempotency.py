@@ -112,7 +112,7 @@ async def call_all(client: rpcfw.Client, port: int) -> dict[str, Any]:
     return outcomes
 
 
-async def _dump(url: str) -> dict[str, dict[str, str]]:
+async def dump_records(url: str) -> dict[str, dict[str, str]]:
     """Return the records. An outcome is in hexadecimal, and each lease has expired."""
     async with redis.asyncio.Redis.from_url(url) as connection:
         records = {
@@ -137,7 +137,7 @@ async def record(target: Path) -> None:
             outcomes = await call_all(client, port)
             waiting = asyncio.ensure_future(keyed(client, "abandoned").wait())
             await service.is_waiting.wait()
-            records = await _dump(url)
+            records = await dump_records(url)
             waiting.cancel()
             await asyncio.wait([waiting])
     target.write_text(json.dumps({"outcomes": outcomes, "records": records}, indent=1) + "\n")

@@ -14,6 +14,7 @@ from rpcfw.middleware.idempotency.redis_records import decode_outcome
 from tests.registry.servers import Redis, owned
 from tests.released.idempotency import PREFIX, Payments, call_all, keyed, serving
 from tests.released.invoices import invoice
+from tests.released.json_replay import request_refund
 from tests.released.releases import RELEASES
 
 
@@ -24,6 +25,16 @@ from tests.released.releases import RELEASES
 def stored(request: pytest.FixtureRequest) -> Any:
     """Return a release's outcomes and records."""
     return json.loads(request.param.read_text())
+
+
+def recorded_store(stored: Any) -> MemoryIdempotencyStore:
+    """Return a store that answers every call from a release's records."""
+
+    class RecordedStore(MemoryIdempotencyStore):
+        async def begin(self, key: bytes, method: Any, since: float | None) -> Any:
+            return decode_outcome(method, bytes.fromhex(stored["records"][PREFIX + key.hex()]["outcome"]))
+
+    return RecordedStore()
 
 
 async def assert_replays(client: rpcfw.Client, port: int, stored: Any) -> None:
@@ -37,12 +48,18 @@ async def assert_replays(client: rpcfw.Client, port: int, stored: Any) -> None:
 
 
 async def test_outcomes_are_replayed_only_for_the_same_arguments(stored: Any) -> None:
-    class RecordedStore(MemoryIdempotencyStore):
-        async def begin(self, key: bytes, method: Any, since: float | None) -> Any:
-            return decode_outcome(method, bytes.fromhex(stored["records"][PREFIX + key.hex()]["outcome"]))
-
-    async with serving(Payments(), RecordedStore()) as (client, port):
+    async with serving(Payments(), recorded_store(stored)) as (client, port):
         await assert_replays(client, port, stored)
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [path for release in RELEASES for path in release.glob("stored/json_replay.json")],
+    ids=lambda path: path.parts[-3],
+    indirect=True,
+)
+async def test_a_json_replay_keeps_aliases_and_computed_fields(stored: Any) -> None:
+    assert await request_refund(recorded_store(stored)) == stored["response"]
 
 
 @pytest.mark.integration
