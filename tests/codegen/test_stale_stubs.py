@@ -121,7 +121,9 @@ def test_a_subclass_of_a_stub_can_have_other_parameters(project):
     assert Tea.place.__defaults__ == (3,)
 
 
-@pytest.mark.parametrize("release", ["r2026_12", "r2026_12_2", "r2026_12_3", "r2026_12_4", "r2026_12_5"])
+@pytest.mark.parametrize(
+    "release", ["r2026_12", "r2026_12_2", "r2026_12_3", "r2026_12_4", "r2026_12_5", "r2027_01"]
+)
 def test_the_files_of_earlier_releases_are_compared(project, release):
     recorded = REPOSITORY / "tests/released" / release / "programs/bakery"
     shutil.copytree(recorded, project.root / "old_bakery", ignore=shutil.ignore_patterns("__pycache__"))
