@@ -30,6 +30,7 @@ from rpcfw._core.metadata import (
     as_mapping,
     pack_metadata,
     parts_of,
+    repeated,
     unpack_metadata,
 )
 from rpcfw._core.principal import NOBODY, Principal, acting_for, replicating
@@ -267,7 +268,17 @@ class CallRules(Protocol):
         ...
 
 
-class RuledCall(Call, frozen=True, eq=False, kw_only=True):
+class NestedCall(Call, frozen=True, eq=False):
+    """A client call whose deadline may be inherited from the call that is being served.
+
+    Attributes:
+        own_deadline: The deadline that the call would have outside a handler, or None if that is `deadline`.
+    """
+
+    own_deadline: float | None = None
+
+
+class RuledCall(NestedCall, frozen=True, eq=False, kw_only=True):
     """A client call that carries its traffic rules, so that all of its attempts use the same version.
 
     Attributes:
@@ -409,6 +420,8 @@ def _no_result(name: str) -> str:
 
 
 _current: ContextVar[Call | None] = ContextVar("rpcfw_call", default=None)
+background_metadata: ContextVar[Metadata | None] = ContextVar("rpcfw_background_metadata", default=None)
+"""The metadata to propagate from `after_reply` work, which has no current call."""
 
 
 def current_principals() -> tuple[Principal, ...]:
@@ -440,11 +453,15 @@ serving: Callable[[], Call | None] = _current.get if choice.compiled is None els
 
 # The C extension creates and reads `Call` objects, so it needs these classes and the descriptors of their slots.
 if choice.compiled is not None:
-    choice.compiled.set_up(call=Call, current_call=_current, make_carrier=make_carrier)
+    choice.compiled.set_up(
+        call=Call, nested_call=NestedCall, current_call=_current, make_carrier=make_carrier
+    )
     # The extension runs handlers in reused tasks ("carriers"). Make the running one visible to `asyncio.all_tasks`.
     list_current_task()
 if choice.calls is not None:
-    choice.calls.set_up(call=Call, unary=CallKind.UNARY, current_call=_current, serving=serving)
+    choice.calls.set_up(
+        call=Call, nested_call=NestedCall, unary=CallKind.UNARY, current_call=_current, serving=serving
+    )
     choice.calls.set_up(
         method=vars(Call)["method"], kind=vars(MethodSpec)["kind"], timeout=vars(MethodSpec)["timeout_s"]
     )
@@ -458,7 +475,7 @@ def detached() -> Iterator[None]:
     """Detach a block of code from the call that is being handled.
 
     Use this for background work that outlives the call. Calls made inside the block, or in tasks started inside it, do
-    not inherit the current call's deadline or priority. Access rules still check its caller.
+    not inherit the current call's deadline, metadata or priority. Access rules still check its caller.
 
     Example:
         ```python
@@ -475,9 +492,11 @@ def outside_call(principals: tuple[Principal, ...] = ()) -> Iterator[None]:
     """Run a block without a current call, on behalf of `principals`. Omit them for work that several calls share."""
     token = _current.set(None)
     callers = acting_for.set(principals)
+    metadata = background_metadata.set(None)
     try:
         yield
     finally:
+        background_metadata.reset(metadata)
         acting_for.reset(callers)
         _current.reset(token)
 
@@ -520,6 +539,25 @@ def metadata_values(name: str, metadata: Metadata | None = None) -> list[str | b
                 sent = [value.decode(errors="replace") for key, value in raw if key == name.encode()]
                 return sent or [request.headers[name]]
     return [*parts_of(metadata[name])] if name in metadata else []
+
+
+def incoming_metadata() -> Metadata:
+    """Return the metadata of the current call, or of the call that scheduled the current `after_reply` work."""
+    call = serving()
+    if call is None:
+        return background_metadata.get() or {}
+    try:
+        metadata = call.metadata
+    except RpcError:  # malformed metadata is reported by the code that reads it
+        return {}
+    return {name: with_parts(name, value) for name, value in metadata.items()}
+
+
+def with_parts(name: str, value: str | bytes) -> str | bytes:
+    """Return a metadata value of the current call in a form that keeps the values of a repeated header separate."""
+    if type(value) is str and ", " in value:
+        value = repeated(metadata_values(name), value)
+    return value
 
 
 def set_reply_metadata(metadata: Metadata | MetadataPairs) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, ParamSpec
 
-from rpcfw._core.call import detached, serving
+from rpcfw._core.call import background_metadata, detached, incoming_metadata, serving
 from rpcfw._core.interface import is_async
 from rpcfw._core.runtime.exits import ends_process
 from rpcfw._core.text.logs import get_logger
@@ -121,7 +121,8 @@ def after_reply(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwa
     """Call a function in the background once the current call has succeeded. If the call fails, it is not called.
 
     An async function runs in its own task, and any other function in a thread. The call's deadline and cancellation do
-    not apply to it. Its exceptions are logged, and a graceful shutdown waits for it during the grace period.
+    not apply to it, but `Propagate` and `PropagatePriority` still forward the call's metadata. Its exceptions are
+    logged, and a graceful shutdown waits for it during the grace period.
 
     Example:
         ```python
@@ -149,6 +150,7 @@ def after_reply(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwa
     with detached():
         variables = contextvars.copy_context()
     variables.run(_background_dispatcher.set, dispatcher)
+    variables.run(background_metadata.set, incoming_metadata())
 
     def start() -> None:
         variables.run(background.start, work, f"the background work {name}{origin}")

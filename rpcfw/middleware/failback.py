@@ -16,7 +16,7 @@ from typing import Any, Self
 
 import msgspec
 
-from rpcfw._core.call import Call, Handler, attach_rules
+from rpcfw._core.call import Call, Handler, NestedCall, attach_rules, serving
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.stand_ins import revealing
@@ -41,8 +41,9 @@ class Failback:
     call is queued only if it definitely did not run or its method is idempotent. Otherwise, or if the queue is full,
     the error is raised to the caller. The arguments are copied when the call is queued.
 
-    Each retry uses the timeout of the original call, but not its route or reply metadata. The delay doubles after each
-    attempt, with 20% jitter. Use the middleware as an async context manager around the client.
+    Each retry uses the timeout of the original call, but not an inherited deadline, its route or its reply metadata.
+    The delay doubles after each attempt, with 20% jitter. Use the middleware as an async context manager around the
+    client.
 
     Args:
         attempts: The maximum number of retries for each queued call.
@@ -126,7 +127,7 @@ class Failback:
             method = call.method
             if method.kind is not CallKind.UNARY or method.result not in (None, type(None)):
                 return await handler(call)
-            timeout_s = call.remaining_s(asyncio.get_running_loop())
+            began = asyncio.get_running_loop().time()
             try:
                 return await handler(call)
             except RpcError as error:
@@ -134,7 +135,7 @@ class Failback:
                 if not self._may_queue(call, error) or "saga-step" in call.metadata:
                     raise
                 self._note(call, error)
-            self._queue(retry_handler, call, timeout_s)
+            self._queue(retry_handler, call, _own_deadline(call) - began)
             return None
 
         return fail_back
@@ -186,6 +187,15 @@ class Failback:
         if call.route is not None:
             now, why = asyncio.get_running_loop().time(), f"{error.code.name}: {error.message}"
             call.route.note(now, "failback", f"queued for retry in {self._every_s:g} s, after {why}")
+
+
+def _own_deadline(call: Call) -> float:
+    """Return the deadline that a call would have outside a handler, or the one that a middleware has set."""
+    origin = serving()
+    is_inherited = origin is not None and origin.deadline == call.deadline
+    if is_inherited and isinstance(call, NestedCall) and call.own_deadline is not None:
+        return call.own_deadline
+    return call.deadline
 
 
 def _copy(value: Any, declared: Any) -> Any:

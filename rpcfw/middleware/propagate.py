@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.call import Call, Handler, metadata_values, serving
+from rpcfw._core.call import Call, Handler, background_metadata, serving, with_parts
 from rpcfw._core.checks.arguments import check_text
-from rpcfw._core.metadata import NO_METADATA, Metadata, pack_metadata, repeated, unpack_metadata
+from rpcfw._core.metadata import NO_METADATA, Metadata, pack_metadata, unpack_metadata
 from rpcfw._core.principal import ON_BEHALF_OF
 from rpcfw.errors import RpcError
 
@@ -22,7 +22,8 @@ class Propagate:
     """Client middleware that copies metadata from the current incoming call to outgoing calls.
 
     Metadata set with `with_options(metadata=...)` takes precedence. Changes made by server middleware are propagated.
-    Nothing is added to calls made outside a handler or inside `rpcfw.detached`.
+    Work in `rpcfw.after_reply` propagates the metadata of the call that scheduled it. Nothing is added to other calls
+    made outside a handler, or inside `rpcfw.detached`.
 
     Propagation works across tasks, in sync methods that run in a thread, and with blocking clients used by those
     methods. It does not work across processes.
@@ -85,8 +86,13 @@ def propagating(handler: Handler, names: Collection[str], default: Metadata = NO
     def propagate(call: Call) -> Awaitable[Any]:
         nonlocal last_incoming, propagated, last_outgoing, merged
         origin = serving()
-        if origin is None and not default:
-            return handler(call)
+        if origin is None:
+            if kept := background_metadata.get():
+                chosen = {name: value for name, value in kept.items() if name in names}
+                packed = pack_metadata({**default, **chosen, **call.metadata})
+                return handler(msgspec.structs.replace(call, metadata_bytes=packed))
+            if not default:
+                return handler(call)
         data = b"" if origin is None else origin.metadata_bytes
         # Repeated headers are joined with ", ", so equal bytes can represent different headers. Do not cache those.
         if data != last_incoming or b", " in propagated:
@@ -111,9 +117,4 @@ def _chosen(data: bytes, names: Collection[str]) -> Metadata:
         metadata = unpack_metadata(data) if data else NO_METADATA
     except RpcError:  # malformed metadata is reported by the code that reads it
         return NO_METADATA
-    return {
-        # "a, b" may be a header that was sent twice. If so, keep its separate values for the outgoing call.
-        name: repeated(metadata_values(name), value) if type(value) is str and ", " in value else value
-        for name, value in metadata.items()
-        if name in names
-    }
+    return {name: with_parts(name, value) for name, value in metadata.items() if name in names}

@@ -7,14 +7,14 @@ stub's first calls, streams, retries, and observers that need notifications. */
 #include <math.h>
 
 #define NAMES(X) \
-    X(_call_by_name) X(_is_owned) X(deadline) X(get_running_loop) X(is_over) X(is_running) X(time) \
+    X(_call_by_name) X(_is_owned) X(deadline) X(get_running_loop) X(is_over) X(is_running) X(oneway) X(time) \
     X(traffic) X(unobserved) X(succeeded) X(weight) X(statistics) X(in_flight) X(consecutive_failures) \
     X(picked_at) X(seen_at) X(peak_s) X(decay_s)
 #define DECLARE(name) static PyObject *str_##name;
 NAMES(DECLARE)
 
 static PyObject *make_call, *unary, *current_call, *serving, *call_connection, *call_at_node; /* see `set_up` */
-static PyObject *method_slot, *kind_slot, *timeout_slot;
+static PyObject *method_slot, *kind_slot, *timeout_slot, *make_nested_call;
 static PyObject *get_running_loop, *forever;
 
 /* Read an attribute through its slot descriptor. No lookup is needed if the object is of the slot's class. */
@@ -377,45 +377,47 @@ static int runs_here(Stub *self) {
 #endif
 }
 
-/* Return the deadline for this timeout, or the deadline of the call being served if that is earlier. */
+/* Return the deadline for this timeout. */
 static PyObject *deadline_of(Stub *self, PyObject *timeout_s) {
-    PyObject *deadline = forever, *origin = NULL;
-    if (timeout_s == Py_None)
-        Py_INCREF(deadline);
-    else {
-        PyObject *now = call_method(self->loop, str_time);
-        deadline = now == NULL ? NULL : PyNumber_Add(now, timeout_s);
-        Py_XDECREF(now);
-        if (deadline == NULL) return NULL;
-    }
-    if (PyContextVar_Get(current_call, Py_None, &origin) < 0) goto error;
+    if (timeout_s == Py_None) return Py_NewRef(forever);
+    PyObject *now = call_method(self->loop, str_time);
+    PyObject *deadline = now == NULL ? NULL : PyNumber_Add(now, timeout_s);
+    Py_XDECREF(now);
+    return deadline;
+}
+
+/* Release a new reference and return whether it is false, or -1 on error. */
+static int is_false(PyObject *value) {
+    if (value == NULL) return -1;
+    int result = PyObject_Not(value);
+    Py_DECREF(value);
+    return result;
+}
+
+/* Set `inherited` to the deadline of the call being served, if that replaces `deadline`. Returns -1 on error. */
+static int inherit_deadline(PyObject *method, PyObject *deadline, PyObject **inherited) {
+    PyObject *origin = NULL;
+    if (PyContextVar_Get(current_call, Py_None, &origin) < 0) return -1;
     Py_DECREF(origin);
-    if (origin == Py_None) return deadline;
-    if ((origin = PyObject_CallNoArgs(serving)) == NULL) goto error;
+    if (origin == Py_None) return 0;
+    if ((origin = PyObject_CallNoArgs(serving)) == NULL) return -1;
+    int inherits = 0;
     if (origin != Py_None) {
         PyObject *earlier = PyObject_GetAttr(origin, str_deadline);
-        int is_earlier = earlier == NULL ? -1 : PyObject_RichCompareBool(earlier, deadline, Py_LT);
-        PyObject *is_over = is_earlier > 0 ? PyObject_GetAttr(origin, str_is_over) : NULL;
-        if (is_earlier < 0 || (is_earlier && is_over == NULL)) {
-            Py_XDECREF(earlier);
-            Py_DECREF(origin);
-            goto error;
-        }
-        if (is_earlier && is_over == Py_False) Py_SETREF(deadline, Py_NewRef(earlier));
-        Py_XDECREF(is_over);
-        Py_DECREF(earlier);
+        inherits = earlier == NULL ? -1 : PyObject_RichCompareBool(earlier, deadline, Py_LT);
+        if (inherits > 0) inherits = is_false(PyObject_GetAttr(origin, str_is_over));
+        if (inherits > 0) inherits = is_false(PyObject_GetAttr(method, str_oneway));
+        if (inherits > 0) *inherited = Py_NewRef(earlier);
+        Py_XDECREF(earlier);
     }
     Py_DECREF(origin);
-    return deadline;
-error:
-    Py_DECREF(deadline);
-    return NULL;
+    return inherits;
 }
 
 static PyObject *stub_call(Stub *self, PyObject *const *arguments, Py_ssize_t count) {
     if (count != 2) return PyErr_Format(PyExc_TypeError, "_call takes a method and its arguments");
     PyObject *method = arguments[0], *timeout_s = NULL, *deadline = NULL, *call = NULL, *counter = NULL, *result = NULL;
-    PyObject *joined = NULL;
+    PyObject *joined = NULL, *inherited = NULL;
     int here = runs_here(self);
     if (here < 0) return NULL;
     if (!here) {
@@ -433,6 +435,7 @@ static PyObject *stub_call(Stub *self, PyObject *const *arguments, Py_ssize_t co
         if (kind == NULL) goto end;
     }
     if ((deadline = deadline_of(self, timeout_s)) == NULL) goto end;
+    if (inherit_deadline(method, deadline, &inherited) < 0) goto end;
     PyObject *handler = self->handler, *metadata = self->metadata;
     Choice *choice = Py_TYPE(handler) == &Choice_Type ? (Choice *)handler : NULL;
     if (choice != NULL && choice->metadata != NULL && (joined = append_entry(metadata, choice->metadata)) == NULL) {
@@ -447,8 +450,15 @@ static PyObject *stub_call(Stub *self, PyObject *const *arguments, Py_ssize_t co
             if (joined != NULL) metadata = joined;
         }
     }
-    PyObject *values[] = {NULL, method, arguments[1], deadline, metadata, self->reply_metadata, Py_None, self->route};
-    if ((call = PyObject_Vectorcall(make_call, values + 1, 7 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL)) == NULL) goto end;
+    if (inherited == NULL) {
+        PyObject *values[] = {NULL, method, arguments[1], deadline, metadata, self->reply_metadata, Py_None, self->route};
+        call = PyObject_Vectorcall(make_call, values + 1, 7 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+    } else {
+        PyObject *values[] = {NULL, method, arguments[1], inherited, metadata, self->reply_metadata, Py_None, self->route,
+                              Py_None, Py_None, deadline};
+        call = PyObject_Vectorcall(make_nested_call, values + 1, 10 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+    }
+    if (call == NULL) goto end;
     if (counter != NULL)
         result = retrying_direct(choice->direct, call, choice->direct->recover, counter);
     else
@@ -456,6 +466,7 @@ static PyObject *stub_call(Stub *self, PyObject *const *arguments, Py_ssize_t co
 end:
     Py_DECREF(timeout_s);
     Py_XDECREF(deadline);
+    Py_XDECREF(inherited);
     Py_XDECREF(call);
     Py_XDECREF(counter);
     Py_XDECREF(joined);
@@ -495,15 +506,15 @@ static PyTypeObject Stub_Type = {
 
 static PyObject *set_up(PyObject *Py_UNUSED(module), PyObject *args, PyObject *keywords) {
     static char *names[] = {"call", "unary", "current_call", "serving", "call_connection", "call_at_node",
-                            "method", "kind", "timeout", NULL};
+                            "method", "kind", "timeout", "nested_call", NULL};
     PyObject **places[] = {&make_call, &unary, &current_call, &serving, &call_connection, &call_at_node,
-                           &method_slot, &kind_slot, &timeout_slot};
-    PyObject *given[9] = {NULL};
+                           &method_slot, &kind_slot, &timeout_slot, &make_nested_call};
+    PyObject *given[10] = {NULL};
     PyTypeObject *slot = &PyMemberDescr_Type;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "|$OOOOOOO!O!O!", names, &given[0], &given[1], &given[2], &given[3],
-                                     &given[4], &given[5], slot, &given[6], slot, &given[7], slot, &given[8]))
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "|$OOOOOOO!O!O!O", names, &given[0], &given[1], &given[2], &given[3],
+                                     &given[4], &given[5], slot, &given[6], slot, &given[7], slot, &given[8], &given[9]))
         return NULL;
-    for (int i = 0; i < 9; i++)
+    for (int i = 0; i < 10; i++)
         if (given[i] != NULL) Py_XSETREF(*places[i], Py_NewRef(given[i]));
     Py_RETURN_NONE;
 }
@@ -514,7 +525,7 @@ static PyMethodDef functions[] = {
     {"pair_of", (PyCFunction)(void (*)(void))pair_of, METH_FASTCALL, "See `plain.pair_of`."},
     {"record_success", (PyCFunction)(void (*)(void))record_success, METH_FASTCALL, "See `plain.record_success`."},
     {"set_up", (PyCFunction)(void (*)(void))set_up, METH_VARARGS | METH_KEYWORDS,
-     "Set the Call class, the unary call kind, the variable and the function that return the call "
+     "Set the Call classes, the unary call kind, the variable and the function that return the call "
      "being served, the functions that make a call on a connection and in a cluster, and the slots that calls read."},
     {"bypassable", (PyCFunction)(void (*)(void))bypassable, METH_VARARGS | METH_KEYWORDS,
      "Let stubs bypass a handler that only counts calls in `counted`, or adds the entry `metadata` to calls that lack it, "

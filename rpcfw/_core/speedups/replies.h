@@ -50,7 +50,7 @@ static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize
     if (stream >= self->look_at || (self->encoded != NULL && self->encoded != Py_None)) Py_RETURN_NONE;
     WriteBatcher *writer = writer_of(self->session);
     if (writer == NULL) return NULL;
-    if ((PyObject *)Py_TYPE(call) != call_type) Py_RETURN_NONE;
+    if (!IS_PLAIN_CALL(call)) Py_RETURN_NONE;
     PyObject *deadline = CALL_FIELD(call, CALL_DEADLINE), *metadata = CALL_FIELD(call, CALL_METADATA);
     Bound *bound = caller_bound(self, CALL_FIELD(call, CALL_METHOD));
     if (bound == NULL) {
@@ -134,8 +134,8 @@ static int caller_take(Caller *self, unsigned flags, uint32_t stream, const char
         goto end;
     }
     PyObject *codec = PyTuple_GET_ITEM(pending, 1), *call = PyTuple_GET_ITEM(pending, 2);
-    PyObject *spec = (PyObject *)Py_TYPE(call) == call_type ? Py_NewRef(CALL_FIELD(call, CALL_METHOD))
-                                                            : PyObject_GetAttr(call, str_method);
+    PyObject *spec = IS_PLAIN_CALL(call) ? Py_NewRef(CALL_FIELD(call, CALL_METHOD))
+                                         : PyObject_GetAttr(call, str_method);
     if (spec == NULL) {
         status = -1;
         goto end;

@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rpcfw._core import speedups as core
-from rpcfw._core.call import Call, Handler, check_timeout, serving
+from rpcfw._core.call import Call, Handler, NestedCall, check_timeout, serving
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import check_instance, explains_names
 from rpcfw._core.checks.capabilities import provides
@@ -226,11 +226,21 @@ class Stub(core.Stub):
         if timeout_s is None and method.kind is _UNARY:
             timeout_s = self._default_timeout_s
         deadline = _FOREVER if timeout_s is None else loop.time() + timeout_s
-        # A call that a handler makes inherits the deadline of the call that is being served.
-        origin = serving()
-        if origin is not None and origin.deadline < deadline and not origin.is_over:
-            deadline = origin.deadline
         handler: Handler = self._handler
+        # A call that a handler makes inherits the deadline of the call being served, unless nobody waits for it.
+        origin = serving()
+        if origin is not None and origin.deadline < deadline and not origin.is_over and not method.oneway:
+            return handler(
+                NestedCall(
+                    method,
+                    arguments,
+                    origin.deadline,
+                    self._metadata,
+                    self._reply_metadata,
+                    route=self._route,
+                    own_deadline=deadline,
+                )
+            )
         return handler(
             Call(method, arguments, deadline, self._metadata, self._reply_metadata, None, self._route)
         )

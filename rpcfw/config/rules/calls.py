@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from rpcfw._client.rules import ClientView
-from rpcfw._core.call import Call, Handler, RuledCall, serving
+from rpcfw._core.call import Call, Handler, NestedCall, RuledCall, serving
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.runtime.rng import new_rng
@@ -196,10 +196,12 @@ class Subscription:
 
     def _attach(self, call: Call, rules: _MethodRules, *, sets_timeout: bool) -> RuledCall:
         deadline, route = call.deadline, call.route
+        own_deadline = call.own_deadline if isinstance(call, NestedCall) else None
         if sets_timeout and rules.timeout is not None:
             timeout_s, target = rules.timeout
-            inherited = _inherited_deadline()
-            deadline = min(asyncio.get_running_loop().time() + timeout_s, inherited)
+            inherited = _inherited_deadline(call)
+            own_deadline = asyncio.get_running_loop().time() + timeout_s
+            deadline = min(own_deadline, inherited)
             if deadline != inherited:
                 note(call, f"{target} timeout_s: {timeout_s:g}")
         if route is None and rules.routing is not None:
@@ -214,6 +216,7 @@ class Subscription:
             route,
             call.traffic,
             call.wait_for_ready,
+            own_deadline,
             rules=rules,
             draw=self._random() * 100,  # the call goes to a canary if this is below its percentage
         )
@@ -257,9 +260,11 @@ def log_unmatched(found: dict[RuleKey, str]) -> None:
         logger.warning("the rule %r matches nothing: %s", " ".join(filter(None, rule)), reason)
 
 
-def _inherited_deadline() -> float:
+def _inherited_deadline(call: Call) -> float:
     origin = serving()
-    return math.inf if origin is None or origin.is_over else origin.deadline
+    if origin is None or origin.is_over or call.method.oneway:
+        return math.inf
+    return origin.deadline
 
 
 async def _wait_for_rules(follower: Follower, call: Call) -> Call:
@@ -275,7 +280,7 @@ async def _wait_for_rules(follower: Follower, call: Call) -> Call:
         # Leave half of the time for the call itself, in case the store is down.
         await follower.wait(call.remaining_s(loop) / 2)
         return call
-    began, inherited = loop.time(), _inherited_deadline()
+    began, inherited = loop.time(), _inherited_deadline(call)
     await follower.wait(inherited - began)
     if not follower.is_ready:
         message = f"{call.method.path}: the deadline expired before the traffic rules arrived"
