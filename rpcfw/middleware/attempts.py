@@ -85,6 +85,7 @@ class Attempts:
     __slots__ = (
         "_began",
         "_call",
+        "_failed_over_from",
         "_first_began",
         "_first_failed_at",
         "_is_replicated",
@@ -124,6 +125,7 @@ class Attempts:
         self._records_notes = call.route is not None
         self._redirect_hint_s = 0.0  # how soon the redirecting server may have a new target
         self._unreachable: dict[str, str] = {}  # unreachable redirect target -> error message
+        self._failed_over_from: set[str] = set()  # nodes that requested a longer delay than the call can wait
 
     def wait_s(self, error: RpcError) -> float | None:
         """Return the delay before the next attempt, or `None` if the call must not be retried."""
@@ -149,6 +151,14 @@ class Attempts:
             return None
         requested_s = max(_retry_after_s(error), hint_s)
         wait_s = self._delay_s(error, requested_s)
+        if (
+            requested_s
+            and self._why_too_late(wait_s, requested_s, now)
+            and self._may_succeed_elsewhere(error)
+        ):
+            self._failed_over_from.add(error.endpoint)
+            requested_s = 0.0
+            wait_s = self._delay_s(error, requested_s)
         if why_not := self._why_too_late(wait_s, requested_s, now) or self._pay(error, now):
             self._give_up(error, why_not, now)
             return None
@@ -193,6 +203,27 @@ class Attempts:
             return "not enough time remains before the deadline"
         return ""
 
+    def _may_succeed_elsewhere(self, error: RpcError) -> bool:
+        """Return whether a handler has failed the call, and another node of the cluster may take it.
+
+        A handler passes on the details of a failed downstream call, such as the delay of an open circuit breaker. They
+        describe the backends of one node, and another node may have healthy ones.
+        """
+        route = self._call.route
+        if self._is_replicated or (route is not None and route.pinned is not None):
+            return False
+        if error.origin is not Origin.REMOTE or error.executed is False:
+            return False
+        # Only a cluster sets `endpoint`. It returns to a node if it has no untried ones left.
+        return bool(error.endpoint) and error.endpoint not in self._failed_over_from
+
+    def _may_wait_again(self, error: RpcError) -> bool:
+        """Return whether to retry a call that has waited in vain for a node, here or in a downstream call."""
+        # The next handler may wait just as long. Retry only once, and only if that cannot cause a timeout.
+        now = self._loop.time()
+        has_time = self._call.deadline - now > now - self._began
+        return self._number == 1 and has_time and self._may_succeed_elsewhere(error)
+
     def _pay(self, error: RpcError, now: float) -> str:
         """Charge the next attempt to the retry budget. Returns the reason if that fails, or an empty string."""
         if self._is_failover(error):  # every call in flight needs a retry, which no budget would cover
@@ -224,7 +255,7 @@ class Attempts:
     def _why_not_retryable(self, error: RpcError) -> str:
         """Return the reason why the call cannot be retried, or an empty string if it can be.
 
-        This method does not check time limits.
+        This method does not check whether there is time for a delay.
         """
         method = self._call.method
         if error.code not in _RETRIED:
@@ -237,7 +268,7 @@ class Attempts:
             )
         if self._source is not None and self._source.begun:
             return _STREAM_CONSUMED
-        if _WAITED in error.details:
+        if _WAITED in error.details and not self._may_wait_again(error):
             return "the call already waited for an available node"
         if error.executed is False:
             is_local = error.code is Code.RESOURCE_EXHAUSTED and error.origin is Origin.LOCAL

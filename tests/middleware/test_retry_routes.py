@@ -215,3 +215,55 @@ async def test_a_stream_is_retried_at_another_node() -> None:
 def test_less_than_one_attempt_is_rejected(wrong: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="must be at least 1"):
         Retry(**wrong)
+
+
+def handler_fails(after_s: float = 0.0, executed: bool | None = True, **details: float) -> Act:
+    return fails(after_s=after_s, origin=Origin.REMOTE, executed=executed, details=details)
+
+
+@pytest.mark.parametrize("executed", [True, None], ids=["native", "grpc"])
+@pytest.mark.parametrize(("delay_s", "timeout_s"), [(5.0, 10.0), (0.8, 0.5)])
+@virtual_time
+async def test_a_downstream_breaker_does_not_stop_failover(
+    executed: bool | None, delay_s: float, timeout_s: float
+) -> None:
+    is_open = handler_fails(executed=executed, retry_after_s=delay_s)
+    fleet = Fleet(a=is_open, b=is_open, c=answers("C"))
+    assert await retry()(fleet)(call_of("get", 1, timeout_s=timeout_s)) == "C"
+    assert fleet.times[:2] == [0, 0]
+
+
+@pytest.mark.parametrize(
+    ("name", "act", "pinned", "asked"),
+    [
+        ("get", handler_fails(retry_after_s=5), None, "abca"),
+        ("get", handler_fails(retry_after_s=5), "a", "a"),
+        ("place", handler_fails(retry_after_s=5), None, "a"),
+        ("get", handler_fails(2, waited_s=2), None, "ab"),
+        ("get", handler_fails(6, waited_s=6), None, "a"),
+        ("place", handler_fails(2, waited_s=2), None, "a"),
+        ("get", fails(executed=False, details={"waited_s": 2}), None, "a"),
+    ],
+)
+@virtual_time
+async def test_failover_is_limited_if_every_backend_is_down(
+    name: str, act: Act, pinned: str | None, asked: str
+) -> None:
+    fleet = Fleet(a=act, b=act, c=act)
+    error = await outcome(retry(10)(fleet), call_of(name, 1, route=CallRoute(pinned=pinned)))
+    assert error.code is Code.UNAVAILABLE
+    assert fleet.asked == list(asked)
+
+
+@virtual_time
+async def test_a_short_delay_that_a_handler_requests_is_respected() -> None:
+    fleet = Fleet(a=each(handler_fails(retry_after_s=0.5), answers("A")))
+    assert await retry()(fleet)(call_of("get", 1)) == "A"
+    assert fleet.times[1] >= 0.5
+
+
+@pytest.mark.parametrize("detail", ["retry_after_s", "waited_s"])
+@virtual_time
+async def test_a_client_without_a_cluster_does_not_fail_over(detail: str) -> None:
+    server = each(fails(origin=Origin.REMOTE, executed=True, details={detail: 5}), answers("A"))
+    assert isinstance(await outcome(retry()(server), call_of("get", 1)), RpcError)
