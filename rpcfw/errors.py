@@ -82,6 +82,7 @@ class RpcError(CopiedError):
     """
 
     names_nodes = False
+    _is_from_request_stream = False  # whether the stream argument of a call has raised this error
     _public_view: Any = None  # see `rpcfw._core.failures.public`
 
     def __init__(

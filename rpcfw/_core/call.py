@@ -501,6 +501,15 @@ def outside_call(principals: tuple[Principal, ...] = ()) -> Iterator[None]:
         _current.reset(token)
 
 
+def own_deadline_of(call: Call) -> float:
+    """Return the deadline that a call would have outside a handler, or the one that a middleware has set."""
+    origin = serving()
+    is_inherited = origin is not None and origin.deadline == call.deadline
+    if is_inherited and isinstance(call, NestedCall) and call.own_deadline is not None:
+        return call.own_deadline
+    return call.deadline
+
+
 def call_without_current(function: Callable[[], T]) -> T:
     """Return the result of a function that must not see the current call. This is faster than `outside_call`."""
     token = _current.set(None)

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.runtime.rng import new_rng
-from rpcfw.balancer.policy import Node, RandomStart, break_tie
+from rpcfw.balancer.policy import Node, RandomStart, break_tie, loop_time
 
 LAG_S = 0.01
 
@@ -25,6 +25,7 @@ class LeastLoaded(RandomStart):
     The load is `(running + in_flight + 1) * (1 + lag / lag_s) / weight`, where `running` and `lag` come from the
     server's heartbeats. Until both nodes have reported, only this client's calls in progress are compared. Nodes with
     weight 0 receive no calls. The balancer is stateless. A client's first call chooses among idle servers by weight.
+    A node that keeps failing or rejecting calls counts as busy.
 
     Args:
         rng: The random number generator.
@@ -77,6 +78,10 @@ class LeastLoaded(RandomStart):
                 self._load(other_report.get("running", 0.0), other_report.get("lag_s", 0.0), other.in_flight)
                 / other_weight
             )
+        if one.statistics.unserved or other.statistics.unserved:
+            now = loop_time()
+            load *= one.statistics.penalty(now)
+            other_load *= other.statistics.penalty(now)
         return other if other_load < load else one
 
     def _is_unused(self, node: Node) -> bool:

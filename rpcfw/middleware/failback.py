@@ -16,7 +16,7 @@ from typing import Any, Self
 
 import msgspec
 
-from rpcfw._core.call import Call, Handler, NestedCall, attach_rules, serving
+from rpcfw._core.call import Call, Handler, attach_rules, own_deadline_of
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.stand_ins import revealing
@@ -135,7 +135,7 @@ class Failback:
                 if not self._may_queue(call, error) or "saga-step" in call.metadata:
                     raise
                 self._note(call, error)
-            self._queue(retry_handler, call, _own_deadline(call) - began)
+            self._queue(retry_handler, call, own_deadline_of(call) - began)
             return None
 
         return fail_back
@@ -187,15 +187,6 @@ class Failback:
         if call.route is not None:
             now, why = asyncio.get_running_loop().time(), f"{error.code.name}: {error.message}"
             call.route.note(now, "failback", f"queued for retry in {self._every_s:g} s, after {why}")
-
-
-def _own_deadline(call: Call) -> float:
-    """Return the deadline that a call would have outside a handler, or the one that a middleware has set."""
-    origin = serving()
-    is_inherited = origin is not None and origin.deadline == call.deadline
-    if is_inherited and isinstance(call, NestedCall) and call.own_deadline is not None:
-        return call.own_deadline
-    return call.deadline
 
 
 def _copy(value: Any, declared: Any) -> Any:

@@ -1,13 +1,14 @@
 """Selects the server for a call, taking routers, circuit breakers and earlier attempts into account."""
 
-# The candidates are filtered by traffic rules, routers, circuit breakers and the call's earlier attempts, in that
+# The candidates are filtered by traffic rules, circuit breakers, routers and the call's earlier attempts, in that
 # order. The balancer then picks one of the remaining nodes.
 # This module handles calls that are retried, routed or traced, and all calls while a breaker is not closed. If a call
 # has a `CallRoute`, each decision is recorded there. `known_nodes` provides the candidates.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, cast
 
 import msgspec
@@ -15,9 +16,16 @@ import msgspec
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._core.call import Call, CallRouting, RuledCall
-from rpcfw.balancer import Balancer
+from rpcfw.balancer import Balancer, RoundRobin, SmoothWeighted, WeightedRandom
 from rpcfw.errors import Code, Origin, RpcError
+from rpcfw.router import Sticky
 from rpcfw.router.derived import Derived
+
+_MAX_LISTS = 64
+
+
+class Reconnecting(Exception):
+    """Raised if the routers select only nodes that are replacing their connections. The call should wait for them."""
 
 
 class _Rank(msgspec.Struct, frozen=True, order=True):
@@ -113,32 +121,66 @@ class RuledNodes:
 
 
 class NodeSelector:
-    """Selects the node for a call by applying the routers, the circuit breakers and then the load balancer."""
+    """Selects the node for a call by applying the circuit breakers, the routers and then the load balancer."""
 
-    __slots__ = ("_balancer", "_options", "_service")
+    __slots__ = ("_balancer", "_has_breakers", "_lists", "_routers", "_service")
 
     def __init__(self, service: str, options: ClusterOptions, balancer: Balancer) -> None:
         self._service = service
-        self._options = options
+        self._routers = options.routers
+        self._has_breakers = options.breaker is not None or options.method_breaker is not None
         self._balancer = balancer
+        self._lists: dict[tuple[Node, ...], tuple[Node, ...]] = {}
 
-    def select(self, nodes: Sequence[Node], call: Call, now: float, balancer: Balancer | None = None) -> Node:
-        """Select the node that should receive a call. Traffic rules pass `balancer` after they filtered `nodes`.
+    def forget_lists(self) -> None:
+        """Stop reusing earlier lists of nodes, whose labels or weights may have changed."""
+        self._lists.clear()
+
+    def _list_of(self, nodes: Iterable[Node]) -> Sequence[Node]:
+        """Return the same object for the same nodes, because routers and balancers cache by identity."""
+        if len(self._lists) > _MAX_LISTS:
+            self._lists.clear()
+        found = tuple(nodes)
+        return self._lists.setdefault(found, found)
+
+    def select(
+        self,
+        nodes: Sequence[Node],
+        call: Call,
+        now: float,
+        balancer: Balancer | None = None,
+        awaited: Collection[Node] = (),
+    ) -> Node:
+        """Select the node that should receive a call.
+
+        Args:
+            nodes: The candidates.
+            call: The call.
+            now: The current time.
+            balancer: Replaces the client's balancer, if a traffic rule has its own.
+            awaited: The reconnecting nodes for which the call can wait. Routers still see them, so that a session or a
+                tagged call does not move to another server whenever a connection is replaced.
 
         Raises:
             RpcError: with code UNAVAILABLE if the routers or circuit breakers exclude every node.
+            Reconnecting: if the routers select only nodes in `awaited`.
         """
         route = call.route
-        nodes = self._routed(nodes, call, now)
-        if self._options.breaker is not None or self._options.method_breaker is not None:
-            nodes = self._permitted(nodes, call, now)
+        if awaited:
+            nodes = self._list_of((*nodes, *awaited))
+        nodes = self._permitted(nodes, call, now) if self._has_breakers else self._routed(nodes, call, now)
+        if awaited:
+            nodes = self._list_of(node for node in nodes if node not in awaited)
+            if not nodes:
+                raise Reconnecting
+        if balancer is None:
+            balancer = self._balancer
         if route is not None and route.tried:
+            balancer = _balancer_for_retry(balancer, nodes, route.tried, now)
             untried = [node for node in nodes if node.address not in route.tried]
             if len(untried) != len(nodes):
                 route.note(now, "cluster", f"preferring untried nodes: {len(untried)} of {len(nodes)}")
             nodes = untried or nodes
-        if balancer is None:
-            balancer = self._balancer
         node = nodes[0] if len(nodes) == 1 else cast(Node, balancer.pick(nodes, call))
         if route is not None:
             what = f"{type(balancer).__name__} of {len(nodes)}" if len(nodes) > 1 else "only candidate"
@@ -147,10 +189,19 @@ class NodeSelector:
             route.note(now, "balancer", f"{node.address}: {what}; {node.in_flight} in flight, {latency}")
         return node
 
-    def _routed(self, nodes: Sequence[Node], call: Call, now: float) -> Sequence[Node]:
-        for router in self._options.routers:
+    def _routed(
+        self, nodes: Sequence[Node], call: Call, now: float, partly_open: Sequence[Node] = ()
+    ) -> Sequence[Node]:
+        """Apply the routers. The nodes in `partly_open` were only left out because of the called method's breaker."""
+        routed: Sequence[Any]
+        for router in self._routers:
             name = type(router).__name__
-            routed: Sequence[Any] = router.route(nodes, call)
+            if partly_open and isinstance(router, Sticky):
+                # One failing method must not cost a session its state. Only this call goes to another node.
+                routed = router.route(self._list_of((*nodes, *partly_open)), call)
+                routed = self._list_of(node for node in routed if node not in partly_open) or nodes
+            else:
+                routed = router.route(nodes, call)
             if call.route is not None and len(routed) != len(nodes):
                 left = ", ".join(node.address for node in routed) or "none"
                 call.route.note(now, "router", f"{name} selected {len(routed)} of {len(nodes)} nodes: {left}")
@@ -164,29 +215,41 @@ class NodeSelector:
         return nodes
 
     def _permitted(self, nodes: Sequence[Node], call: Call, now: float) -> Sequence[Node]:
-        """Return the nodes whose circuit breakers allow a call."""
-        permitted = [node for node in nodes if node.permits(call, now)]
-        if len(permitted) == len(nodes):
-            return nodes
+        """Apply the routers to the nodes whose circuit breakers allow a call, as if the others were down."""
+        refusing = {node: None for node in nodes if not node.permits(call, now)}
+        if not refusing:
+            return self._routed(nodes, call, now)
         if call.route is not None:
-            refused = ", ".join(node.address for node in nodes if not node.permits(call, now))
-            call.route.note(now, "breaker", f"open for {refused}")
-        if not permitted:
-            raise self._all_open(nodes, call, now)
-        return permitted
+            call.route.note(now, "breaker", f"open for {', '.join(node.address for node in refusing)}")
+        if permitted := self._list_of(node for node in nodes if node not in refusing):
+            partly_open = [node for node in refusing if node.breaker is None or node.breaker.permits(now)]
+            with contextlib.suppress(RpcError):
+                return self._routed(permitted, call, now, partly_open)
+        # The routers have no fallback. Route again with all nodes, so that the error names the right cause.
+        routed = self._routed(nodes, call, now)
+        if permitted := [node for node in routed if node not in refusing]:
+            return permitted
+        raise self._all_open(routed, call, now)
 
-    def by_rules(self, routing: CallRouting, candidates: RuledNodes, call: RuledCall, now: float) -> Node:
+    def by_rules(
+        self,
+        routing: CallRouting,
+        candidates: RuledNodes,
+        call: RuledCall,
+        now: float,
+        awaited: Collection[Node],
+    ) -> Node:
         """Select the best of the nodes that the traffic rules permit. Raises RpcError like `select`."""
 
         def pick(permitted: Sequence[Node], balancer: Balancer) -> Node:
             best = candidates.best(permitted)
             try:
-                return self.select(best, call, now, balancer)
+                return self.select(best, call, now, balancer, awaited)
             except RpcError:
                 if len(best) == len(permitted):
                     raise
                 # Routers or breakers have excluded every node in `best`. Try again with the worse-ranked nodes too.
-                return self.select(permitted, call, now, balancer)
+                return self.select(permitted, call, now, balancer, awaited)
 
         node: Node = routing.choose(candidates, call, self._balancer, pick)
         return node
@@ -205,6 +268,20 @@ class NodeSelector:
             f"try again in {wait_s:.1f} s",
             {"retry_after_s": wait_s},
         )
+
+
+def _balancer_for_retry(
+    balancer: Balancer, nodes: Sequence[Node], tried: Sequence[str], now: float
+) -> Balancer:
+    """Return the balancer that picks the node for a call that has already tried some.
+
+    In a rotation, a retry uses up the turn of a healthy node. A node that keeps rejecting calls would then receive up
+    to half of the first attempts, so its retries stay outside the rotation.
+    """
+    if not isinstance(balancer, RoundRobin | SmoothWeighted):
+        return balancer
+    has_penalty = any(node.statistics.penalty(now) > 1 for node in nodes if node.address in tried)
+    return WeightedRandom() if has_penalty else balancer
 
 
 def unavailable(message: str, details: dict[str, Any]) -> RpcError:

@@ -21,6 +21,7 @@ class NodeIndex:
 
     Attributes:
         down: the nodes that are not connected.
+        reconnecting: the nodes that are replacing a gracefully closed connection, and are not ejected.
         ejected: the nodes that outlier detection has ejected.
         stalled: the nodes that are connected, but do not respond.
         one_way: the nodes that cannot reply.
@@ -30,6 +31,7 @@ class NodeIndex:
 
     def __init__(self) -> None:
         self.down: NodeSet = {}
+        self.reconnecting: NodeSet = {}
         self.ejected: NodeSet = {}
         self.stalled: NodeSet = {}
         self.one_way: NodeSet = {}
@@ -45,6 +47,7 @@ class NodeIndex:
         self._by_priority[node.registration.priority][node] = None
         for group, is_member in (
             (self.down, not node.peer.up),
+            (self.reconnecting, node.peer.is_connecting and node.peer.attempted and not node.ejected),
             (self.ejected, node.ejected),
             (self.stalled, node.peer.stalled),
             (self.one_way, node.peer.one_way),
@@ -82,7 +85,15 @@ class NodeIndex:
         return ()
 
     def _leave_groups(self, node: Node) -> None:
-        by_state = self.down, self.ejected, self.stalled, self.one_way, self.guarded, self.unlisted
+        by_state = (
+            self.down,
+            self.reconnecting,
+            self.ejected,
+            self.stalled,
+            self.one_way,
+            self.guarded,
+            self.unlisted,
+        )
         for group in (*by_state, *self._by_priority.values()):
             group.pop(node, None)
 

@@ -71,9 +71,16 @@ def source_error(error: Exception) -> Exception:
     The stream may have failed in an RPC of its own. `executed=False` then describes that RPC, and would wrongly mark
     this call as safe to retry, so it is changed to unknown.
     """
-    if isinstance(error, RpcError) and error.executed is False:
-        error.executed = None
+    if isinstance(error, RpcError):
+        error._is_from_request_stream = True
+        if error.executed is False:
+            error.executed = None
     return error
+
+
+def is_source_error(error: RpcError) -> bool:
+    """Return whether a call has failed because of its request stream, and not because of its server."""
+    return error._is_from_request_stream
 
 
 # In metadata, `KEY` names the idempotency key, and `MEMORY` names the ID of a server's idempotency cache.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import random
+import types
 from collections.abc import Awaitable, Mapping
 from typing import Any, cast
 
@@ -45,6 +46,7 @@ class FakePeer:
     sole = None  # its calls take the way through `handler`
     unhealthy: frozenset[str] = frozenset()
     reported: Mapping[str, float] = {}
+    watch = types.SimpleNamespace(paused_s=lambda since: 0.0)
 
     def __init__(self, address: str) -> None:
         self.address = address
