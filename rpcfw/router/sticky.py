@@ -56,7 +56,7 @@ class Sticky:
         if key is None or not nodes:
             return nodes
         by_address = self._by_address.of(nodes)
-        name = (call.method.service, blake2b(key, digest_size=16).digest())  # keys may be long
+        name = _session_name(call, key)
         address = self._places.pop(name, "")  # inserted again below, as the most recently used
         if address not in by_address:
             address = self._choose(nodes).endpoint.address
@@ -67,11 +67,20 @@ class Sticky:
             return nodes
         return by_address[address]
 
+    def _assigned_address(self, call: Call) -> str | None:
+        """Return the address of a call's session, without assigning one."""
+        key = self._key(call)
+        return None if key is None else self._places.get(_session_name(call, key))
+
     def _choose(self, nodes: Sequence[Node]) -> Node:
         serving = [node for node in nodes if node.weight > 0] or nodes
         one, other = (serving[int(self._random() * len(serving))] for _ in range(2))
         # Compare the calls in flight per unit of weight. Cross-multiplying avoids division by a weight of 0.
         return other if other.in_flight * one.weight < one.in_flight * other.weight else one
+
+
+def _session_name(call: Call, key: bytes) -> tuple[str, bytes]:
+    return call.method.service, blake2b(key, digest_size=16).digest()  # keys may be long
 
 
 def _index_by_address(nodes: Sequence[Node]) -> Mapping[str, Sequence[Node]]:

@@ -190,18 +190,15 @@ class NodeSelector:
         return node
 
     def _routed(
-        self, nodes: Sequence[Node], call: Call, now: float, partly_open: Sequence[Node] = ()
+        self, nodes: Sequence[Node], call: Call, now: float, partly_open: Collection[str] = ()
     ) -> Sequence[Node]:
-        """Apply the routers. The nodes in `partly_open` were only left out because of the called method's breaker."""
-        routed: Sequence[Any]
+        """Apply the routers. `partly_open` has the addresses that only the called method's breaker has excluded."""
         for router in self._routers:
             name = type(router).__name__
-            if partly_open and isinstance(router, Sticky):
-                # One failing method must not cost a session its state. Only this call goes to another node.
-                routed = router.route(self._list_of((*nodes, *partly_open)), call)
-                routed = self._list_of(node for node in routed if node not in partly_open) or nodes
-            else:
-                routed = router.route(nodes, call)
+            # One failing method must not cost a session its state, so only this call leaves the session's node.
+            if partly_open and isinstance(router, Sticky) and router._assigned_address(call) in partly_open:
+                continue
+            routed: Sequence[Any] = router.route(nodes, call)
             if call.route is not None and len(routed) != len(nodes):
                 left = ", ".join(node.address for node in routed) or "none"
                 call.route.note(now, "router", f"{name} selected {len(routed)} of {len(nodes)} nodes: {left}")
@@ -222,7 +219,9 @@ class NodeSelector:
         if call.route is not None:
             call.route.note(now, "breaker", f"open for {', '.join(node.address for node in refusing)}")
         if permitted := self._list_of(node for node in nodes if node not in refusing):
-            partly_open = [node for node in refusing if node.breaker is None or node.breaker.permits(now)]
+            partly_open = [
+                node.address for node in refusing if node.breaker is None or node.breaker.permits(now)
+            ]
             with contextlib.suppress(RpcError):
                 return self._routed(permitted, call, now, partly_open)
         # The routers have no fallback. Route again with all nodes, so that the error names the right cause.
