@@ -260,7 +260,7 @@ async def test_the_timeout_of_a_retry_is_a_failure_after_five_seconds(timeout_s,
 
 
 @virtual_time
-async def test_a_call_waits_half_of_its_timeout_for_a_new_connection(monkeypatch):
+async def test_a_call_waits_a_tenth_of_its_timeout_for_a_new_connection(monkeypatch):
     async with Fleet() as fleet:
         await fleet.harness.serve(Desk("a"), listen="mem://a", limits=limits(max_age_s=2))
         await fleet.start("b")
@@ -275,4 +275,4 @@ async def test_a_call_waits_half_of_its_timeout_for_a_new_connection(monkeypatch
         await is_reconnecting.wait()
         began = now()
         assert await stub.with_options(timeout_s=0.8).who() == "b"
-        assert now() - began == pytest.approx(0.4, abs=0.01)
+        assert now() - began == pytest.approx(0.08, abs=0.01)

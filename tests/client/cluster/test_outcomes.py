@@ -126,7 +126,9 @@ class Caller(Harness):
         if statistics.recent_unserved(self.node.now()) > 0.9:
             balancer.add("penalty")
         verdicts = ["success", "nothing", "failure"]
-        return balancer, verdicts[statistics.consecutive_failures], verdicts[self.node.breaker._streak]
+        self.node.report_successes(self.node.now())
+        ejection = self.node._outlier._records[self.node.address]
+        return balancer, verdicts[ejection.streak], verdicts[self.node.breaker._streak]
 
 
 @contextlib.asynccontextmanager
@@ -171,8 +173,7 @@ ENDINGS = {
     "own_timeout": (lambda c: c.stub.with_options(timeout_s=0.2).get(FOREVER_S), FAILURE),
     "inherited_over_half": (lambda c: c.in_handler(1.1, own_s=2), FAILURE),
     "inherited_under_half": (lambda c: c.in_handler(0.9, own_s=2), OVERDUE),
-    "unlimited_over_five_seconds": (lambda c: c.in_handler(5.1, own_s=math.inf), FAILURE),
-    "unlimited_under_five_seconds": (lambda c: c.in_handler(4.9, own_s=math.inf), OVERDUE),
+    "inherited_without_own": (lambda c: c.in_handler(60, own_s=math.inf), OVERDUE),
     "inherited_slower_than_usual": (lambda c: c.in_handler(2 * USUAL_S), SLOW),
     "inherited_faster_than_usual": (lambda c: c.in_handler(0.8 * USUAL_S, own_s=USUAL_S), NOTHING),
     "late_cancellation": (cancelled(6), SLOW),
@@ -224,8 +225,33 @@ async def test_is_failure_decides_which_errors_are_failures(is_failure, ending, 
 @virtual_time
 async def test_a_timeout_before_the_start_is_compared_with_the_latest_stream(protocol, factor, expected):
     async with calling(protocol) as caller:
-        lessons = await caller.after(caller.watch("start"), lambda c: c.watch("hang", factor * USUAL_S))
+        subscription = asyncio.gather(caller.watch("item hang"), return_exceptions=True)
+        lessons = await caller.after(subscription, lambda c: c.watch("hang", factor * USUAL_S))
         assert lessons == expected
+
+
+@pytest.mark.parametrize("steps", ["hang", "item hang"])
+@virtual_time
+async def test_the_timeout_of_a_stream_that_usually_ends_is_a_failure(steps):
+    async with calling("native") as caller:
+        _, ejection, _ = await caller.after(caller.watch("item"), lambda c: c.watch(steps, 2 * USUAL_S))
+        assert ejection == "failure"
+
+
+@virtual_time
+async def test_a_cancelled_long_poll_is_not_taken_for_the_latency():
+    async with calling("native") as caller:
+        await caller.lessons(cancelled(8))
+        assert caller.node.statistics.peak_s == pytest.approx(10 * USUAL_S, rel=0.1)
+
+
+@virtual_time
+async def test_an_old_failure_does_not_keep_one_way_calls_away():
+    async with calling("native") as caller:
+        await caller.stub.notify()
+        assert caller.node.statistics.consecutive_failures == 1
+        await caller.lessons(lambda c: c.stub.notify())
+        assert caller.node.statistics.consecutive_failures == 0
 
 
 @both_protocols
