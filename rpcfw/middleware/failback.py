@@ -27,7 +27,7 @@ from rpcfw._core.snapshot import ROW, Found, snapshot
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats, log_counts
 from rpcfw._core.tree import node_of
-from rpcfw.errors import Code, RpcError
+from rpcfw.errors import Code, Origin, RpcError
 
 logger = get_logger("rpcfw")
 
@@ -169,6 +169,7 @@ class Failback:
             except Exception as error:
                 again = isinstance(error, RpcError) and _is_safe(call, error)
                 if again and attempt < self._attempts:
+                    await asyncio.sleep(_skipped_wait_s(error))
                     continue
                 self.lost += 1
                 counting_repeats(logger, call.method.path, error).error(
@@ -187,6 +188,16 @@ class Failback:
         if call.route is not None:
             now, why = asyncio.get_running_loop().time(), f"{error.code.name}: {error.message}"
             call.route.note(now, "failback", f"queued for retry in {self._every_s:g} s, after {why}")
+
+
+def _skipped_wait_s(error: Exception) -> float:
+    """Return how long an attempt would have waited for a server, if a circuit breaker made it fail at once.
+
+    Without this delay, a breaker would shorten the outage that a queued call survives.
+    """
+    if isinstance(error, RpcError) and error.origin is Origin.LOCAL and "waited_s" in error.details:
+        return float(error.details.get("retry_after_s", 0.0))
+    return 0.0
 
 
 def _copy(value: Any, declared: Any) -> Any:

@@ -19,6 +19,7 @@ from rpcfw.breaker import (
     is_failure_or_overload,
 )
 from rpcfw.grpc import Grpc
+from rpcfw.middleware import Failback
 from tests.support.harness import Harness, until
 from tests.support.virtual_time import virtual_time
 
@@ -78,6 +79,9 @@ class Relay:
 
     async def hang(self) -> None:
         await self._stub.get(FOREVER_S)
+
+    async def watch(self, steps: str) -> None:
+        await consume(self._stub.watch(steps))
 
     def hang_sync(self) -> None:
         self._stub.get(FOREVER_S)
@@ -189,7 +193,7 @@ ENDINGS = {
     "error_after_item": (lambda c: c.watch("item fail"), ({"latency", "penalty"}, "failure", "success")),
     "timeout_after_item": (lambda c: c.watch("item hang"), SUCCESS),
     "timeout_after_start": (lambda c: c.watch("start hang"), NOTHING),
-    "timeout_of_first_stream": (lambda c: c.watch("hang"), SLOW),
+    "timeout_before_start": (lambda c: c.watch("hang"), FAILURE),
 }
 
 
@@ -221,13 +225,26 @@ async def test_is_failure_decides_which_errors_are_failures(is_failure, ending, 
 
 
 @both_protocols
-@pytest.mark.parametrize(("factor", "expected"), [(2.5, SLOW), (3.5, FAILURE)])
+@pytest.mark.parametrize(
+    ("steps", "inherited_s", "expected"),
+    [("hang", 0.25, SLOW), ("hang", 0.35, OVERDUE), ("hang", 6, FAILURE), ("start hang", 6, NOTHING)],
+)
 @virtual_time
-async def test_a_timeout_before_the_start_is_compared_with_the_latest_stream(protocol, factor, expected):
+async def test_inherited_timeouts_of_a_relayed_stream(protocol, steps, inherited_s, expected):
     async with calling(protocol) as caller:
-        subscription = asyncio.gather(caller.watch("item hang"), return_exceptions=True)
-        lessons = await caller.after(subscription, lambda c: c.watch("hang", factor * USUAL_S))
-        assert lessons == expected
+        server = await caller.serve(Relay(caller.stub))
+        relay = caller.connect(server, timeout_s=inherited_s).stub(Relay)
+        assert await caller.after(caller.watch("start"), lambda _: relay.watch(steps)) == expected
+
+
+@virtual_time
+async def test_a_download_that_starts_and_hangs_is_a_failed_probe():
+    breaker = ConsecutiveFailures(2, recovery=Recovery(open_s=1, max_open_s=1, successes_to_close=1))
+    async with calling("native", breaker=lambda: breaker) as caller:
+        await caller.watch("start item")
+        breaker.open(caller.node.now(), "an outage")
+        await caller.lessons(lambda c: c.watch("start hang"))
+        assert breaker.state(caller.node.now()) is State.OPEN
 
 
 @pytest.mark.parametrize("steps", ["hang", "item hang"])
@@ -320,3 +337,21 @@ async def test_adaptive_throttle_neither_rejects_nor_counts_one_way_calls():
             await caller.stub.notify()
         assert caller.node.breaker.state(caller.node.now()) is not State.CLOSED
         assert caller.node.statistics.successes == 1
+
+
+@virtual_time
+async def test_a_breaker_does_not_use_up_the_attempts_of_failback():
+    harness = Harness("mem")
+    cluster = rpcfw.ClusterOptions(breaker=lambda: ConsecutiveFailures(1))
+    async with (
+        Failback(attempts=5, every_s=0.01) as failback,
+        rpcfw.connect(
+            "mem://a", transports=harness.transports, middleware=[failback], cluster=cluster
+        ) as client,
+    ):
+        await client.stub(Scripted).get(0)
+        await asyncio.sleep(5)
+        await harness.serve(Scripted(), listen="mem://a")
+        await asyncio.sleep(10)
+        assert failback.delivered == 1
+    await harness.close()
