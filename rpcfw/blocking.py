@@ -31,13 +31,21 @@ from rpcfw._client.thread_streams import Feed, Pipe
 from rpcfw._core.call import Call, Middleware
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import explains_names
+from rpcfw._core.checks.stub_properties import guard_properties
 from rpcfw._core.endpoint import DEFAULT_LISTEN, Endpoint
-from rpcfw._core.interface import MethodSpec, ServiceSpec, spec_of, specs_of
+from rpcfw._core.interface import MethodSpec, ServiceSpec, specs_of
 from rpcfw._core.metadata import MetadataChanges, MetadataPairs
 from rpcfw._core.observers.observer import Observer
 from rpcfw._imports import _keeper
 from rpcfw._protocols.calls.stale_stubs import reconcile
-from rpcfw._protocols.calls.stub import Stub, bind_arguments, caller_for
+from rpcfw._protocols.calls.stub import (
+    Stub,
+    bind_arguments,
+    caller_for,
+    prepare_properties,
+    spec_for_stub,
+    wrong_client,
+)
 from rpcfw._protocols.dispatcher import ServerProtocol
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw._protocols.native.server.limits import Limits
@@ -276,11 +284,17 @@ class BlockingStub:
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
+        prepare_properties(cls, BlockingStub)
         reconcile(cls, is_async=False)
 
     def __init__(self, client: BlockingClient) -> None:
         self._client = client
-        self._stub = Stub(caller_for(getattr(self, "service", None), client.client))
+        try:
+            self._stub = Stub(caller_for(getattr(self, "service", None), client.client))
+        except AttributeError as error:
+            if error.name != "client":
+                raise
+            raise wrong_client(self, client, is_async=False) from None
 
     @explains_names
     def with_options(
@@ -486,15 +500,17 @@ def _misused(message: str) -> RpcError:
 
 @functools.lru_cache(maxsize=1024)
 def stub_class(interface: type) -> type[BlockingStub]:
-    spec = spec_of(interface)
+    spec = spec_for_stub(interface)
     # A class can implement several services. The order is reversed so that the first one wins if method names collide.
     every = [method for each in reversed(specs_of(interface)) for method in each.methods.values()]
     methods = {method.attribute: _method(method) for method in every}
-    return type(
+    cls = type(
         f"{interface.__name__}BlockingStub",
         (BlockingStub,),
         {"service": spec, "__doc__": spec.doc, **methods},
     )
+    guard_properties(cls, interface)
+    return cls
 
 
 def _method(method: MethodSpec) -> Callable[..., Any]:

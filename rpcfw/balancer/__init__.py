@@ -1,5 +1,7 @@
 """Client-side load balancing policies. Each policy chooses the node (server) that receives a call."""
 
+import typing as _typing
+
 from rpcfw._imports import _keeper
 from rpcfw.balancer.consistent_hash import ConsistentHash, IpHash
 from rpcfw.balancer.keys import Key, by_argument, by_metadata
@@ -32,5 +34,15 @@ __all__ = [
     "by_argument",
     "by_metadata",
 ]
+
+if not _typing.TYPE_CHECKING:  # type checkers accept any name from a module that has `__getattr__`
+
+    def __getattr__(name: str) -> object:
+        """Name the equivalent of a policy that other load balancers call differently."""
+        message = f"module {__name__!r} has no attribute {name!r}"
+        if name.startswith(("LeastConn", "LeastActive", "LeastRequest")):
+            message += "; use LeastInFlight, which picks the node with the fewest active calls"
+        raise AttributeError(message)
+
 
 _keeper.keep(__name__)  # keeps these modules loaded even if `mock.patch.dict(sys.modules)` removes them

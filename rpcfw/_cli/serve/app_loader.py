@@ -6,6 +6,7 @@ module defines.
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import importlib
 import inspect
@@ -26,6 +27,7 @@ from rpcfw._core.text.module_files import is_path, make_importable, split_target
 from rpcfw._core.tree import Reference, node_of
 from rpcfw._server.lifespan import PATIENCE_S, entered, is_manager
 from rpcfw._server.server import Server
+from rpcfw._server.skeleton import Skeleton
 from rpcfw.errors import InterfaceError
 
 RPCFW = Path(__file__).resolve().parents[2]
@@ -225,6 +227,12 @@ def _services_in(module: ModuleType) -> list[Any]:
                 f"{name!r}; specify one of them, such as {module.__name__}:{value.__name__}",
                 Exit.USAGE,
             )
+    problems = [_missing_methods(cls) for cls in _unfinished_classes(module)]
+    if problems and not found:
+        raise CommandError(". ".join(problems), Exit.USAGE)
+    # This is not an error, because the class may be a base for implementations in other modules.
+    for problem in problems:
+        say(f"warning: {problem}, or add abc.ABC to its bases if it is only a base class")
     if not found:
         raise CommandError(
             f"{module.__name__} defines no class to serve. Decorate a class with `@rpcfw.service`, or subclass an "
@@ -232,6 +240,35 @@ def _services_in(module: ModuleType) -> list[Any]:
             Exit.USAGE,
         )
     return list(found.values())
+
+
+def _unfinished_classes(module: ModuleType) -> list[type]:
+    """Return a module's implementations that lack methods, except for those that are evidently base classes."""
+    found: list[type] = []
+    for value in vars(module).values():
+        if isinstance(value, type) and value.__module__ == module.__name__ and _lacks_methods(value):
+            is_base = abc.ABC in value.__bases__ or bool(type.__subclasses__(value))
+            if not is_base and value not in found:
+                found.append(value)
+    return found
+
+
+def _lacks_methods(cls: type) -> bool:
+    """Return whether a class implements a service, and is abstract only because of methods that it inherits."""
+    if not inspect.isabstract(cls) or not _is_service(cls) or is_protocol(cls):
+        return False
+    is_interface = spec_of(cls).interface is cls and not issubclass(cls, Skeleton)
+    return not is_interface and vars(cls).keys().isdisjoint(_abstract_methods(cls))
+
+
+def _abstract_methods(cls: type) -> list[str]:
+    return sorted(getattr(cls, "__abstractmethods__", ()))
+
+
+def _missing_methods(cls: type) -> str:
+    """Return a message that names the methods that a class must still implement."""
+    methods = ", ".join(f"{name}()" for name in _abstract_methods(cls))
+    return f"{_name(cls)} cannot be served because it is abstract; implement {methods}"
 
 
 def _service_classes(module: ModuleType, served: Sequence[Any] = ()) -> list[type]:
@@ -307,6 +344,8 @@ def _instance(thing: Any) -> Any:
         )
     if not isinstance(thing, type):
         return thing
+    if _lacks_methods(thing):
+        raise CommandError(_missing_methods(thing), Exit.USAGE)
     if is_protocol(thing) or inspect.isabstract(thing):
         raise CommandError(f"{_name(thing)} is an interface; specify a class that implements it", Exit.USAGE)
     try:

@@ -19,6 +19,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _MAX_SHOWN = 80
+_SERVER_KEYWORDS = ("address", "endpoint", "endpoints", "registry", "server", "servers", "target", "url")
 
 
 def check_object(value: object, name: str, method: str, example: str) -> None:
@@ -107,18 +108,23 @@ def explains_names(function: Callable[P, T]) -> Callable[P, T]:
         except TypeError:
             for name, value in kwargs.items():
                 if name not in known:
-                    near = difflib.get_close_matches(name, known, n=1)
-                    fix = (
-                        f"did you mean {near[0]}={shown(value)}?"
-                        if near
-                        else f"valid arguments are {', '.join(known)}"
-                    )
+                    fix = _keyword_fix(function, name, value, known)
                     raise TypeError(
                         f"{function.__name__}() got an unexpected keyword argument {name!r}; {fix}"
                     ) from None
             raise
 
     return call
+
+
+def _keyword_fix(function: Callable[..., object], name: str, value: object, known: list[str]) -> str:
+    """Return the advice for an unknown keyword argument."""
+    if name in _SERVER_KEYWORDS and "servers" in signature_of(function).parameters:
+        star = "*" if isinstance(value, list | tuple) else ""
+        return f"pass it as a positional argument: {function.__name__}({star}{shown(value)})"
+    if near := difflib.get_close_matches(name, known, n=1):
+        return f"did you mean {near[0]}={shown(value)}?"
+    return f"valid arguments are {', '.join(known)}"
 
 
 def check_function(value: object, name: str, what: str, example: str) -> None:

@@ -21,8 +21,10 @@ from msgspec.structs import replace
 from rpcfw._core import speedups as core
 from rpcfw._core.call import Call, Handler, NestedCall, check_timeout, serving
 from rpcfw._core.call_route import CallRoute
-from rpcfw._core.checks.arguments import check_instance, explains_names
+from rpcfw._core.checks.arguments import check_instance, explains_names, shown
 from rpcfw._core.checks.capabilities import provides
+from rpcfw._core.checks.stub_properties import guard_properties, restore_hidden_members
+from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.hints import signature_of
 from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._core.interface import REQUIRED, CallKind, MethodSpec, ServiceSpec, spec_of, specs_of
@@ -85,6 +87,47 @@ def caller_for(service: object, client: Caller) -> Caller:
     return client
 
 
+def wrong_client(stub: object, client: object, *, is_async: bool) -> TypeError:
+    """Create the error for a stub that was given something other than its kind of client."""
+    if is_async:
+        kind, connect, other_suffix = "an async", "rpcfw.connect", "BlockingStub"
+        is_other_kind = hasattr(getattr(client, "client", None), "handler")
+    else:
+        kind, connect, other_suffix = "a blocking", "rpcfw.blocking.connect", "Stub"
+        is_other_kind = hasattr(client, "handler")
+    server = shown(str(client)) if isinstance(client, str | Endpoint) else "..."
+    fix = f"create one with {connect}({server})"
+    service = getattr(stub, "service", None)
+    if is_other_kind and isinstance(service, ServiceSpec):
+        fix += f", or use {service.interface.__name__}{other_suffix} with this client"
+    return TypeError(f"{type(stub).__name__} requires {kind} client, got {shown(client)}; {fix}")
+
+
+def prepare_properties(cls: type, base: type) -> None:
+    """Guard the interface's properties on a generated stub: a direct subclass of `base` with only remote methods."""
+    restore_hidden_members(cls)
+    service = vars(cls).get("service")
+    if cls.__bases__ == (base,) and isinstance(service, ServiceSpec):
+        functions = {name for name, member in vars(cls).items() if inspect.isfunction(member)}
+        remote = {method.attribute for method in service.methods.values()}
+        if functions <= remote:
+            guard_properties(cls, service.interface)
+
+
+def spec_for_stub(interface: type) -> ServiceSpec:
+    """Return the service for `client.stub(interface)`. Raise `InterfaceError` with a fix if given a stub class."""
+    try:
+        return spec_of(interface)
+    except InterfaceError:
+        service = getattr(interface, "service", None)
+        if not isinstance(service, ServiceSpec):
+            raise
+        raise InterfaceError(
+            f"{shown(interface)} is a stub, not an interface; use client.stub({service.interface.__name__}), "
+            "or pass the client to the stub's constructor"
+        ) from None
+
+
 class _WithWaiting(Struct, frozen=True):
     """A handler that sets `Call.wait_for_ready`. As a wrapper, it costs nothing for stubs without that option."""
 
@@ -131,13 +174,19 @@ class Stub(core.Stub):
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
+        prepare_properties(cls, Stub)
         reconcile(cls, is_async=True)
 
     def __init__(self, client: Caller) -> None:
         self._client = client = caller_for(getattr(self, "service", None), client)
         # A traffic rule replaces the default timeout, but not one that was set by `with_options`.
         rules = getattr(client, "rules", None)
-        self._handler: Handler = client.handler if rules is None else rules.with_timeouts(client.handler)
+        try:
+            self._handler: Handler = client.handler if rules is None else rules.with_timeouts(client.handler)
+        except AttributeError as error:
+            if error.name != "handler":
+                raise
+            raise wrong_client(self, client, is_async=True) from None
         self._loop: AbstractEventLoop | RunningLoopCheck | None = None
         self._thread = NO_THREAD
         self._naming = _Naming()
@@ -335,7 +384,7 @@ def make_stub(interface: Callable[..., S], client: Caller) -> S:
 @functools.lru_cache(maxsize=1024)
 def stub_class(interface: type) -> type[Stub]:
     """Return the class of the stubs for an interface."""
-    spec, methods = spec_of(interface), dict[str, Any]()
+    spec, methods = spec_for_stub(interface), dict[str, Any]()
     for each in reversed(specs_of(interface)):  # earlier bases take precedence, as in Python
         for method in each.methods.values():
             call: Any = _method(method)
@@ -343,7 +392,9 @@ def stub_class(interface: type) -> type[Stub]:
             with contextlib.suppress(TypeError):
                 call.__signature__ = signature_of(getattr(each.interface, method.attribute))
             methods[method.attribute] = call
-    return type(f"{interface.__name__}Stub", (Stub,), {"service": spec, "__doc__": spec.doc, **methods})
+    cls = type(f"{interface.__name__}Stub", (Stub,), {"service": spec, "__doc__": spec.doc, **methods})
+    guard_properties(cls, interface)
+    return cls
 
 
 def _method(method: MethodSpec) -> Callable[..., Any]:

@@ -1,0 +1,65 @@
+"""Rejects assignments to an interface's properties on a stub, because the value would never reach the server.
+
+Each property gets a descriptor on the stub's class. A `__setattr__` method would slow down every copy of a stub.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+
+
+class _PropertyGuard:
+    """A descriptor that acts as a missing attribute. On a user's subclass, it acts as an ordinary attribute."""
+
+    def __init__(self, stub_class: type, interface: type, name: str) -> None:
+        self._stub_class = stub_class
+        self._name = name
+        self._message = (
+            f"{interface.__name__}.{name} is a property, and properties are not available through a stub; "
+            f"add a method such as get_{name}() or set_{name}() to the interface and call it instead"
+        )
+
+    def __get__(self, stub: object, owner: type | None = None) -> object:
+        if stub is None or self._name not in vars(stub):
+            raise AttributeError(self._message)
+        return vars(stub)[self._name]
+
+    def __set__(self, stub: object, value: object) -> None:
+        # rpcfw has subclasses of its own, for references and transactions.
+        is_guarded = type(stub) is self._stub_class or type(stub).__module__.startswith("rpcfw.")
+        # A test that patches the attribute intends the value to stay local.
+        caller = sys._getframe(1).f_globals.get("__name__")
+        if is_guarded and caller not in ("unittest.mock", "mock.mock", "_pytest.monkeypatch"):
+            raise AttributeError(self._message)
+        vars(stub)[self._name] = value
+
+    def __delete__(self, stub: object) -> None:
+        if self._name not in vars(stub):
+            raise AttributeError(self._message)
+        del vars(stub)[self._name]
+
+
+def guard_properties(stub_class: type, interface: type) -> None:
+    """Guard each public property of an interface, unless the stub class already has a member of that name."""
+    taken = dir(stub_class)
+    for name in dir(interface):
+        if name.startswith("_") or name in taken:
+            continue
+        if isinstance(inspect.getattr_static(interface, name, None), property | functools.cached_property):
+            setattr(stub_class, name, _PropertyGuard(stub_class, interface, name))
+
+
+def restore_hidden_members(stub_class: type) -> None:
+    """Keep inherited guards from hiding the members of a later base, as in ``class Cached(LightStub, Mixin)``."""
+    hidden: set[str] = set()
+    resolved: set[str] = set()
+    for base in stub_class.__mro__:
+        for name, member in vars(base).items():
+            if isinstance(member, _PropertyGuard):
+                hidden.add(name)
+            elif name not in resolved:
+                resolved.add(name)
+                if name in hidden:
+                    setattr(stub_class, name, member)
