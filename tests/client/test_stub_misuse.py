@@ -133,9 +133,9 @@ def test_stubs_can_be_patched(stub):
     for target in (stub, type(stub)):
         with mock.patch.object(target, "measure") as measure:
             assert stub.measure is measure
-        with mock.patch.object(target, "power", 2, create=True):
-            assert stub.power == 2
-        assert not hasattr(stub, "power")
+    with mock.patch.object(type(stub), "power", 2, create=True):
+        assert stub.power == 2
+    assert not hasattr(stub, "power")
 
 
 def test_a_subclass_keeps_its_own_attributes(connect, generated):

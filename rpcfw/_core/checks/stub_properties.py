@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import sys
 
 
 class _PropertyGuard:
@@ -29,10 +28,10 @@ class _PropertyGuard:
     def __set__(self, stub: object, value: object) -> None:
         # rpcfw has subclasses of its own, for references and transactions.
         is_guarded = type(stub) is self._stub_class or type(stub).__module__.startswith("rpcfw.")
-        # A test that patches the attribute intends the value to stay local.
-        caller = sys._getframe(1).f_globals.get("__name__")
-        if is_guarded and caller not in ("unittest.mock", "mock.mock", "_pytest.monkeypatch"):
-            raise AttributeError(self._message)
+        if is_guarded:
+            raise AttributeError(
+                f"{self._message}. In a test, use mock.patch.object(type(stub), {self._name!r}, ..., create=True)"
+            )
         vars(stub)[self._name] = value
 
     def __delete__(self, stub: object) -> None:
