@@ -12,8 +12,8 @@ import inspect
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from rpcfw._core.hints import UnresolvedAnnotation, function_hints
-from rpcfw._core.interface import REQUIRED
+from rpcfw._core.hints import UnresolvedAnnotation, function_hints, is_protocol, signature_of
+from rpcfw._core.interface import REQUIRED, blocking_of
 from rpcfw._core.interface.spec import MethodSpec, Parameter
 from rpcfw._core.references import Remote
 from rpcfw._core.tree import node_of
@@ -96,6 +96,8 @@ class ServiceClasses:
     names: Names
     constants: Constants
     layout: SourceLayout
+    is_referenced: bool
+    """Whether a service in the same module passes this interface as a `Ref`."""
 
     def lines(self) -> Iterator[str]:
         wire = self.interface.spec.name
@@ -115,13 +117,53 @@ class ServiceClasses:
         base_names = [ending]
         if ending == "Skeleton" and Remote in spec.interface.__mro__:
             base_names.append("Remote")
-        bases = ", ".join(f"{self.names.refer('rpcfw')}.{base}" for base in base_names)
-        yield from ("", "", f"class {self.interface.name}{ending}({bases}):")
+        bases = [f"{self.names.refer('rpcfw')}.{base}" for base in base_names]
+        if ending == "Skeleton" and self._needs_nominal_base():
+            alias = f"_{self.interface.name}Base"
+            yield from self._nominal_base(alias, *bases[1:])
+            bases[1:] = [alias]
+        yield from ("", "")
+        yield from self.layout.lines(call(f"class {self.interface.name}{ending}", bases), after=":")
         yield from docstring(spec.doc or default_doc, INDENT)
         yield from ("", f"    service = {self.constants.service(self.interface)}")
         for method in spec.methods.values():
             yield ""
             yield from write(method)
+
+    def _needs_nominal_base(self) -> bool:
+        """Return whether type checkers must see the skeleton as a subclass in order to accept it as a `Ref`."""
+        spec = self.interface.spec
+        cls: Any = spec.interface
+        if is_protocol(cls) or not (self.is_referenced or Remote in cls.__mro__):
+            return False
+        # Type checkers would require constructor arguments or members that the skeleton does not have.
+        has_constructor = any("__init__" in vars(base) for base in cls.__mro__[:-1] if not is_protocol(base))
+        remote = {method.attribute for method in spec.methods.values()}
+        if has_constructor or cls.__abstractmethods__ - remote:
+            return False
+        return all(self._keeps_signature(method) for method in spec.methods.values())
+
+    def _keeps_signature(self, method: MethodSpec) -> bool:
+        """Return whether every override of the skeleton's method is also valid for the interface's method."""
+        if self._is_offloaded(method):
+            return False
+        function = self.interface.function(method)
+        _, *written = signature_of(function).parameters
+        if written != [parameter.name for parameter in method.parameters]:  # dependencies are omitted
+            return False
+        return self._declared_class(method, "return") is not collections.abc.AsyncGenerator
+
+    def _is_offloaded(self, method: MethodSpec) -> bool:
+        """Return whether `@in_thread` or `@in_process` turns the interface's method into a coroutine function."""
+        declared = getattr(self.interface.spec.interface, method.attribute)
+        return blocking_of(declared) is not None and not method.kind.streams_out
+
+    def _nominal_base(self, alias: str, at_run_time: str = "object") -> Iterator[str]:
+        """Yield the definition of a base class that is the interface only for type checkers."""
+        yield from ("", "", f"if {self.names.refer('typing', 'TYPE_CHECKING')}:")
+        yield f"    {alias} = {self.names.refer(self.interface.module, self.interface.qualname)}"
+        yield "else:"
+        yield f"    {alias} = {at_run_time}"
 
     def _stub_method(self, method: MethodSpec) -> Iterator[str]:
         streams = method.kind.streams_out
@@ -144,9 +186,11 @@ class ServiceClasses:
             doc = f"{doc}\n\n{_STREAM_NOTE}" if doc else _STREAM_NOTE
         yield f"    @{self.names.refer('abc', 'abstractmethod')}"
         end = ":" if doc else ": ..."
-        yield from self._head(
-            "async def" if is_async else "def", method, self._result(method, "AsyncIterator"), end
-        )
+        result = self._result(method, "AsyncIterator")
+        if self._is_offloaded(method):
+            # An implementation returns a coroutine if it repeats `@in_thread`, and the result itself if it does not.
+            result = self.names.refer("typing", "Any")
+        yield from self._head("async def" if is_async else "def", method, result, end)
         yield from docstring(doc, 2 * INDENT)
 
     def _head(
@@ -210,13 +254,17 @@ class ServiceClasses:
 
     def _declared_stream(self, method: MethodSpec, parameter: Parameter) -> str:
         """Return the name of a stream parameter's declared type: ``AsyncIterable`` or ``AsyncIterator``."""
+        wide = self._declared_class(method, parameter.name) is collections.abc.AsyncIterable
+        return "AsyncIterable" if wide else "AsyncIterator"
+
+    def _declared_class(self, method: MethodSpec, parameter: str) -> object:
+        """Return the class in the annotation of a parameter or of "return", or None if it is unknown."""
         try:
-            hint = function_hints(self.interface.function(method), {}, {}).get(parameter.name)
+            hint = function_hints(self.interface.function(method), {}, {}).get(parameter)
         # the annotation refers to a local variable of the enclosing function
         except UnresolvedAnnotation:
-            return "AsyncIterator"
-        wide = node_of(hint).cls is collections.abc.AsyncIterable
-        return "AsyncIterable" if wide else "AsyncIterator"
+            return None
+        return node_of(hint).cls
 
 
 def _receiver(method: MethodSpec) -> str:

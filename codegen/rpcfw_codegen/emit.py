@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from rpcfw._core.interface.declare import RESERVED
 from rpcfw._core.interface.spec import MethodSpec
+from rpcfw._core.tree import Reference, node_of
 from rpcfw_codegen.classes import Constants, ServiceClasses
 from rpcfw_codegen.discover import Interface
 from rpcfw_codegen.docstrings import docstring
@@ -92,9 +93,22 @@ def _body(
     layout: SourceLayout,
 ) -> list[str]:
     # Classes come first, because they determine which default values need a constant.
-    classes = [text for i in interfaces for text in ServiceClasses(i, names, constants, layout).lines()]
+    classes: list[str] = []
+    referenced = {cls for interface in interfaces for cls in _referenced_by(interface)}
+    for interface in interfaces:
+        is_referenced = interface.spec.interface in referenced
+        classes += ServiceClasses(interface, names, constants, layout, is_referenced).lines()
     guards = [text for predicate in predicates for text in predicate_lines(predicate, names, layout)]
     return [*_specs(interfaces, names, constants, layout), *classes, *guards]
+
+
+def _referenced_by(interface: Interface) -> Iterator[type]:
+    """Yield the interfaces that a service passes by reference, including those inside messages."""
+    for method in interface.spec.methods.values():
+        for hint in (method.result, *(parameter.type for parameter in method.parameters)):
+            node = node_of(hint)
+            if node.holds(Reference):
+                yield from (part.cls.interface for part in node.walk() if isinstance(part, Reference))
 
 
 def _specs(

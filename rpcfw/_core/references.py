@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol, Self, TypeAlias, TypeGuard, TypeVar
 
+from rpcfw._core.hints.scope import LazySubscript
 from rpcfw.errors import InterfaceError, ReferenceLost, RpcError
 
 T = TypeVar("T")
@@ -125,7 +126,7 @@ if TYPE_CHECKING:
     """Passes an object by reference. The sender passes any implementation, and the receiver gets a proxy for it.
 
     Type checkers treat ``Ref[File]`` as ``File``. If the interface is defined later in the module, or is the class that
-    is being defined, put its name in quotes.
+    is being defined, put its name in quotes or use ``from __future__ import annotations``.
 
     Example:
         ```python
@@ -134,7 +135,7 @@ if TYPE_CHECKING:
     """
 else:
 
-    class Ref:
+    class Ref(metaclass=LazySubscript):
         """Passes an object by reference, as in ``rpcfw.Ref[File]``."""
 
         def __class_getitem__(cls, target: Any) -> ReferenceType:

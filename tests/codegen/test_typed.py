@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+import rpcfw
 from tests.codegen.conftest import REPOSITORY, Project, run_tool
 
 # A wrong call must be an error: an ignore comment that ignores nothing is one itself, for both checkers.
@@ -117,6 +118,92 @@ shop = Shop()  # type: ignore[abstract]  # pyright: ignore[reportAbstractUsage]
 nothing = stubs.ClockSkeleton  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue]
 '''
 
+BANK = '''
+"""Abstract interfaces that are passed by reference."""
+
+from __future__ import annotations
+
+import abc
+
+import rpcfw
+
+
+@rpcfw.service
+class Bank(rpcfw.Remote, abc.ABC):
+    @abc.abstractmethod
+    async def account(self) -> rpcfw.Ref[Account]: ...
+
+    @abc.abstractmethod
+    @rpcfw.in_thread
+    def count(self, vaults: list[rpcfw.Ref[Vault]]) -> int: ...
+
+
+@rpcfw.service
+class Account(abc.ABC):
+    @abc.abstractmethod
+    async def balance(self) -> int: ...
+
+
+@rpcfw.service
+class Card(rpcfw.Remote, abc.ABC):
+    @abc.abstractmethod
+    async def block(self) -> None: ...
+
+
+@rpcfw.service
+class Vault(abc.ABC):
+    def __init__(self, code: int) -> None:
+        self.code = code
+
+    @abc.abstractmethod
+    async def lock(self) -> None: ...
+'''
+
+BRANCH = """
+import rpcfw
+from bazaar import stubs
+from bazaar.bank import Account, Card, Vault
+
+
+class Savings(stubs.AccountSkeleton):
+    @rpcfw.in_thread
+    def balance(self) -> int:
+        return 7
+
+
+class Debit(stubs.CardSkeleton):
+    async def block(self) -> None: ...
+
+
+class Safe(stubs.VaultSkeleton):
+    async def lock(self) -> None: ...
+
+
+class Branch(stubs.BankSkeleton):
+    async def account(self) -> rpcfw.Ref[Account]:
+        return Savings()
+
+    def count(self, vaults: list[rpcfw.Ref[Vault]]) -> int:
+        return len(vaults)
+
+
+class ThreadedBranch(stubs.BankSkeleton):
+    @rpcfw.in_thread
+    def count(self, vaults: list[rpcfw.Ref[Vault]]) -> int:
+        return len(vaults)
+
+
+card: rpcfw.Ref[Card] = Debit()
+safe = Safe()
+"""
+
+
+@pytest.fixture
+def bazaar(bazaar: Project) -> Project:
+    bazaar.module("bazaar/bank.py", BANK, head="")
+    bazaar.module("branch.py", BRANCH, head="")
+    return bazaar
+
 
 @pytest.fixture
 def written(bazaar: Project) -> Path:
@@ -125,13 +212,24 @@ def written(bazaar: Project) -> Path:
     return bazaar.root
 
 
+@pytest.mark.usefixtures("written")
+async def test_skeleton_of_an_abstract_class_is_returned_by_reference(bazaar: Project) -> None:
+    branch = bazaar.load("branch")
+    assert not isinstance(branch.Savings(), branch.Account)
+    async with rpcfw.serve(branch.Branch()) as server, rpcfw.connect(server.endpoint) as client, branch.card:
+        bank = branch.stubs.BankStub(client)
+        account = await bank.account()
+        assert await account.balance() == 7
+        assert await bank.count([branch.safe]) == 1
+
+
 @pytest.mark.integration
 @pytest.mark.time_limit(300)
 def test_generated_code_is_clean_under_mypy_strict(written: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (written / "usage.py").write_text(USAGE)
     monkeypatch.setenv("MYPYPATH", str(REPOSITORY))
     options = ["--strict", "--config-file=", "--follow-imports=silent", "--cache-dir", str(written / "cache")]
-    run_tool("mypy", *options, "-p", "bazaar", "-m", "usage", cwd=written)
+    run_tool("mypy", *options, "-p", "bazaar", "-m", "usage", "-m", "branch", cwd=written)
 
 
 @pytest.mark.integration
@@ -139,7 +237,7 @@ def test_generated_code_is_clean_under_mypy_strict(written: Path, monkeypatch: p
 def test_generated_code_is_clean_under_pyright(written: Path) -> None:
     (written / "usage.py").write_text(USAGE)
     settings = {
-        "include": ["bazaar", "usage.py"],
+        "include": ["bazaar", "usage.py", "branch.py"],
         "extraPaths": [str(REPOSITORY)],
         "reportUnnecessaryTypeIgnoreComment": "error",
         "enableTypeIgnoreComments": False,

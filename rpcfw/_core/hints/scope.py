@@ -14,7 +14,7 @@ import re
 import sys
 import typing
 from collections.abc import Iterator, Mapping
-from types import ModuleType
+from types import GenericAlias, ModuleType
 from typing import Any
 
 from rpcfw._core.hints.variables import is_settled
@@ -31,6 +31,10 @@ class UnresolvedAnnotation(Exception):
         self.name = name
 
 
+class LazySubscript(type):
+    """The metaclass of `Ref`, whose subscript may be the name of a class that is not defined yet."""
+
+
 class Scope:
     """The namespace in which the annotations of a class or function are evaluated.
 
@@ -39,7 +43,8 @@ class Scope:
 
     def __init__(self, declared: Any, names: Mapping[str, Any], namespace: Namespace) -> None:
         self._module: str = declared.__module__
-        function_locals = namespace if "<locals>" in getattr(declared, "__qualname__", "") else {}
+        self._is_local = "<locals>" in getattr(declared, "__qualname__", "")
+        function_locals = namespace if self._is_local else {}
         variables = {variable.__name__: variable for variable in getattr(declared, "__type_params__", ())}
         self._names = {**names, **function_locals, **variables}
         self.has_outside_names = bool(function_locals)
@@ -73,9 +78,9 @@ class Scope:
             found = eval(annotation, self._names) if isinstance(annotation, str) else annotation
             if is_settled(found):
                 return found
-        # `get_type_hints` also resolves nested forward references, but it needs an object with annotations.
-        holder = type("Annotations", (), {"__annotations__": {"it": annotation}})
         while True:
+            # `get_type_hints` also resolves nested forward references, but it needs an object with annotations.
+            holder = type("Annotations", (), {"__annotations__": {"it": annotation}})
             try:
                 names = self._names
                 # If the globals and locals are the same object, `typing` may reuse a result from another scope.
@@ -85,8 +90,36 @@ class Scope:
                 try:
                     self._names[missing] = import_deferred(self._module, missing)
                 except LookupError:
-                    raise error from None
+                    quoted = self._quote_references(annotation, missing)
+                    # Inside a function, the name may be a local variable, which `Ref` could not find later.
+                    if self._is_local or quoted == annotation:
+                        raise error from None
+                    annotation = quoted
                 self.has_outside_names = True
+
+    def _quote_references(self, annotation: Any, name: str) -> Any:
+        """Replace ``Ref[name]`` in an annotation with ``Ref["name"]``, which looks up the name on first use."""
+        if isinstance(annotation, GenericAlias):  # such as the result of an `@in_thread` generator
+            arguments = tuple(self._quote_references(each, name) for each in annotation.__args__)
+            origin: Any = annotation.__origin__
+            return GenericAlias(origin, arguments)
+        text = getattr(annotation, "__forward_arg__", annotation)
+        if not isinstance(text, str):
+            return annotation
+        tree = ast.parse(text, mode="eval")
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Subscript) and isinstance(self._look_up(node.value), LazySubscript):
+                target = ast.unparse(node.slice)
+                if re.fullmatch(rf"{name}(\.\w+)*", target):
+                    node.slice = ast.Constant(target)
+                    annotation = ast.unparse(tree)
+        return annotation
+
+    def _look_up(self, node: ast.expr) -> object:
+        """Return the value of a name such as ``rpcfw.Ref``, or None if the expression is not a defined name."""
+        if isinstance(node, ast.Attribute):
+            return getattr(self._look_up(node.value), node.attr, None)
+        return self._names.get(node.id) if isinstance(node, ast.Name) else None
 
 
 def _shown(annotation: Any) -> str:
