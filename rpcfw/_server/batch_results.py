@@ -18,6 +18,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from rpcfw._core.interface.declare import RELEASE_HOOK
+from rpcfw._core.interface.implementation.lineage import hooks_of, lineage_of
 from rpcfw._core.interface.markers import is_service
 from rpcfw._core.snapshot import ROW, UNSENT, Copier, Found, copier_of, copy_with, slots_of, snapshot
 from rpcfw._core.tree import node_of
@@ -71,8 +72,9 @@ def remote_objects_in(result: object, declared: object) -> Found:
 
 def has_cleanup_hook(cls: type) -> bool:
     """Return whether a class has an `on_release` method."""
-    members = (each for base in cls.__mro__ for each in vars(base).values())
-    return any(inspect.isfunction(each) and RELEASE_HOOK.is_on(each) for each in members)
+    return bool(
+        hooks_of(cls, lineage_of(cls), lambda each: inspect.isfunction(each) and RELEASE_HOOK.is_on(each))
+    )
 
 
 def _disposable(items: list[Any], callers: Sequence[BatchCaller]) -> set[int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from types import CodeType
 from typing import Any, cast
@@ -13,6 +14,7 @@ from rpcfw._core.checks.built_in import SETTLES_RESULTS
 from rpcfw._core.checks.capabilities import provides
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import MethodSpec, ServiceSpec, implemented_spec, spec_of, specs_of
+from rpcfw._core.interface.declare import extensions_in
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.interface.markers import Guard
 from rpcfw._core.interface.spec import issuers_of
@@ -213,15 +215,22 @@ def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]
     """Return an `(implementation, spec)` pair for each service that the server should expose.
 
     An object can implement several services. Its primary service, as returned by `spec_of`, is always exposed. Its
-    other services are exposed unless another object provides them as its primary service.
+    other services are exposed unless another object provides them as its primary service. A base service that
+    comes with a derived one is left out if another object provides it too.
     """
     primaries = [spec_of(implementation) for implementation in implementations]
     names = {spec.name for spec in primaries}
-    return [
-        (implementation, implemented_spec(spec, implementation))
+    offered = [
+        (implementation, spec)
         for implementation, primary in zip(implementations, primaries, strict=True)
         for spec in specs_of(implementation)
         if spec is primary or spec.name not in names
+    ]
+    counts = Counter(spec.name for _, spec in offered)
+    return [
+        (implementation, implemented_spec(spec, implementation))
+        for implementation, spec in offered
+        if counts[spec.name] == 1 or not extensions_in(implementation.__class__, spec)
     ]
 
 

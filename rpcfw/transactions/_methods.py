@@ -11,6 +11,7 @@ from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface import CallKind, MethodSpec, Parameter
 from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._core.interface.guards import unguarded
+from rpcfw._core.interface.implementation.lineage import is_concrete_method, lineage_of, member_of
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.spec import Inherited
 from rpcfw._core.method_codec import codec_of
@@ -56,7 +57,11 @@ def follow_ups_of(
                 f"{method.attribute}, and set the coordinator's role with Transactions(role=...)"
             )
         # A mock has no useful signature, so read that of the method that it replaces.
-        declared = getattr(service.__class__, attribute) if hasattr(follow_up, "mock_calls") else follow_up
+        declared = (
+            member_of(lineage_of(service.__class__), attribute)
+            if hasattr(follow_up, "mock_calls")
+            else follow_up
+        )
         names = received_by(declared, [each.name for each in method.parameters])
         parameters = tuple(Parameter(each, Any, REQUIRED, keyword_only=True) for each in names)
         # An empty `Inherited` keeps the dependencies of the step's interface from applying to the follow-up.
@@ -92,7 +97,7 @@ def _check_step(service: object, method: MethodSpec, step: Step, *, is_fake: boo
 
 def _find(service: type, name: str, method: MethodSpec) -> str:
     """Return the attribute name of a follow-up, or "". A subclass can replace the follow-up of its base class."""
-    for cls in service.__mro__:
+    for cls in lineage_of(service):
         found = [
             key for key, value in vars(cls).items() if (name, method.attribute) in getattr(value, FOLLOWS, ())
         ]
@@ -100,7 +105,8 @@ def _find(service: type, name: str, method: MethodSpec) -> str:
             raise InterfaceError(
                 f"{' and '.join(found)} both have @{name}({method.attribute}); keep only one"
             )
-        if found:
+        # A skeleton's subclass must implement a follow-up that its interface only declares.
+        if found and (hasattr(service, found[0]) or is_concrete_method(vars(cls)[found[0]])):
             return found[0]
     return ""
 

@@ -180,7 +180,8 @@ def spec_of(thing: Any) -> ServiceSpec:
 def specs_of(thing: Any) -> list[ServiceSpec]:
     """Return a `ServiceSpec` for each service that a class or instance implements.
 
-    The first item is the result of `spec_of`. If one service inherits from another, only the subclass is listed.
+    The first item is the result of `spec_of`. If one service inherits from another, only the subclass is listed,
+    unless the class also extends the skeleton of the base.
     """
     first = spec_of(thing)
     found = {first.name: first}
@@ -191,6 +192,14 @@ def specs_of(thing: Any) -> list[ServiceSpec]:
             covered_bases.update(cls.__mro__)
             found.setdefault(spec.name, spec)
     return list(found.values())
+
+
+def extensions_in(cls: type, base: ServiceSpec) -> list[ServiceSpec]:
+    """Return the services of a class that extend `base`, if it implements either of the two through a skeleton."""
+    if not hasattr(cls, SERVICE_ATTRIBUTE):
+        return []
+    derived = [spec for spec in specs_of(cls) if base.interface in spec.interface.__mro__[1:]]
+    return [spec for spec in derived if spec.interface not in cls.__mro__ or base in specs_of(cls)]
 
 
 def names_of_extensions(interface: type) -> set[str]:

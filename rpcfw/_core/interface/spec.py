@@ -73,11 +73,13 @@ class Inherited(NamedTuple):
         parameters: The interface's parameters, if the implementation's differ. A codec with `stored=True` copies
             arguments by encoding and decoding them. It uses these parameters, because decoding would otherwise run
             the implementation's validators a second time.
+        extensions: The same method in the derived services of the object, if a skeleton also serves their base.
     """
 
     dependencies: tuple[tuple[str, Any], ...] = ()
     offload: Offload | None = None
     parameters: tuple[Parameter, ...] = ()
+    extensions: tuple[MethodSpec, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)

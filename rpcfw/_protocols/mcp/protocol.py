@@ -119,6 +119,9 @@ class Mcp(HttpProtocol):
         tools: dict[str, Tool] = {}
         for service, spec in ((each, method) for each in self._specs for method in each.methods.values()):
             if (marker := self._marker_of(spec)) is not None:
+                derived = filter(self.exposes, spec.inherited.extensions)
+                if any(self._marker_of(each) == marker for each in derived):
+                    continue  # a derived service of the same object has this tool
                 docstring = _docstring(service, spec, host.implementations[service.name])
                 tool = Tool(host.dispatcher.methods[spec.path], marker, docstring)
                 if (other := tools.setdefault(tool.name, tool)) is not tool:

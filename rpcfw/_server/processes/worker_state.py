@@ -9,6 +9,8 @@ from typing import Any, TypeVar
 
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import is_async, local, offload_of, specs_of
+from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.interface.implementation.lineage import hooks_of, lineage_of
 from rpcfw.errors import InterfaceError
 
 F = TypeVar("F", bound=Callable[[Any], object])
@@ -52,18 +54,32 @@ def _check(method: Any) -> None:
 
 def start_hooks(service: object) -> list[str]:
     """Return the names of a service's `on_process_start` methods, starting with those of its base classes."""
-    marked = [
-        name
-        for cls in reversed(type(service).__mro__[:-1])
-        for name, value in vars(cls).items()
-        if inspect.getattr_static(value, _ATTRIBUTE, None)
-    ]
-    return list(dict.fromkeys(marked))
+    return hooks_of(type(service), reversed(lineage_of(type(service))), _is_hook)
+
+
+def _is_hook(member: object) -> bool:
+    return bool(inspect.getattr_static(member, _ATTRIBUTE, None))
+
+
+def run_start_hooks(service: object) -> None:
+    """Run a service's `on_process_start` methods."""
+    cls = type(service)
+    for name in start_hooks(service):
+        try:
+            getattr(service, name)()
+        except (AttributeError, NotImplementedError, TypeError) as error:
+            # A skeleton does not extend its interface, so a hook from there may lack its attributes, or `super()`.
+            if hasattr(cls, name):
+                raise
+            warn_once(
+                f"the interface's start hook {name} failed with {error!r}; override it in {cls.__name__}"
+            )
 
 
 def check_start_hooks(service: object) -> None:
     """Raise InterfaceError if a service has an `on_process_start` method that would never run."""
-    hooks = start_hooks(service)
+    # A skeleton's subclass need not use processes just because its interface has a hook for them.
+    hooks = hooks_of(type(service), reversed(type(service).__mro__), _is_hook)
     if hooks and not any(
         "process" in (method.offload, offload_of(method, service))
         for spec in specs_of(service)

@@ -30,6 +30,7 @@ from rpcfw._core.interface import (
     specs_of,
 )
 from rpcfw._core.interface.declare import RELEASE_HOOK
+from rpcfw._core.interface.implementation.lineage import hooks_of, lineage_of
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.metadata import pack_metadata, unpack_metadata
@@ -443,6 +444,5 @@ def _forwarder(function: Callable[..., Any], method: MethodSpec) -> Handler:
 
 @functools.lru_cache(maxsize=1024)
 def _hooks_of(cls: type) -> tuple[str, ...]:
-    """Return the names of a class's methods that are decorated with `on_release`, in this class or in a base."""
-    marked = (name for base in cls.__mro__ for name, value in vars(base).items() if RELEASE_HOOK.is_on(value))
-    return tuple(dict.fromkeys(marked))
+    """Return the names of a class's methods that are decorated with `on_release`, also in a base or an interface."""
+    return tuple(hooks_of(cls, lineage_of(cls), RELEASE_HOOK.is_on))

@@ -19,7 +19,7 @@ from typing import Annotated, Any
 from rpcfw._core.hints import metadata_of, signature_of
 from rpcfw._core.hints.shape import REQUIRED, if_loaded
 from rpcfw._core.interface.constraints import constraints_in
-from rpcfw._core.interface.declare import specs_of
+from rpcfw._core.interface.declare import extensions_in, specs_of
 from rpcfw._core.interface.decorated import BATCHED, blocking_of, is_async
 from rpcfw._core.interface.dependencies import (
     ONLY_PROVIDES,
@@ -31,6 +31,7 @@ from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import report_skipped
 from rpcfw._core.interface.implementation.definitions import Definition, definitions_of, is_abstract
 from rpcfw._core.interface.implementation.equivalence import equivalence_key
+from rpcfw._core.interface.implementation.lineage import lineage_of
 from rpcfw._core.interface.implementation.merged_types import copied_type, merged_type
 from rpcfw._core.interface.markers import (
     Marker,
@@ -126,6 +127,8 @@ def _cached_spec(spec: ServiceSpec, cls: type, _state: object) -> ServiceSpec:
 def _implemented(spec: ServiceSpec, cls: type, assigned: dict[str, Any]) -> ServiceSpec:
     """Build the combined spec. `assigned` has the methods that were set on the instance, by name."""
     methods = {}
+    extensions = [implemented_class_spec(each, cls) for each in extensions_in(cls, spec)]
+    derived = [method for each in extensions for method in each.methods.values()]
     for name, method in spec.methods.items():
         record_remote(cls, method.attribute)
         definitions = [*definitions_of(method.attribute, cls, spec.interface, assigned.get(method.attribute))]
@@ -146,6 +149,9 @@ def _implemented(spec: ServiceSpec, cls: type, assigned: dict[str, Any]) -> Serv
         _report_replaced(spec, method, values["markers"], cls)
         changes = {key: value for key, value in values.items() if value != getattr(method, key)}
         methods[name] = dataclasses.replace(method, **changes) if changes else method
+        for each in derived:
+            if each.attribute == method.attribute:
+                methods[name] = _with_safeguards(methods[name], each, is_served=spec in specs_of(cls))
     _check_other_members(spec, cls)
     if methods == spec.methods:
         return spec
@@ -154,6 +160,27 @@ def _implemented(spec: ServiceSpec, cls: type, assigned: dict[str, Any]) -> Serv
         if method is not spec.methods[name]:
             methods[name] = dataclasses.replace(method, schema=schema["methods"][name])
     return dataclasses.replace(spec, methods=methods, schema=schema)
+
+
+def _with_safeguards(base: MethodSpec, derived: MethodSpec, *, is_served: bool) -> MethodSpec:
+    """Add the safeguards of a derived service's method to that of its base, because both call the same function.
+
+    `is_served` is false if the base is only the type of a reference.
+    """
+    markers = (*base.markers, *_lost_safeguards(derived.markers, base.markers))
+    types = {each.name: each.type for each in derived.parameters}
+    parameters = tuple(
+        dataclasses.replace(each, type=_merged(base.path, each.type, types.get(each.name, Any)))
+        for each in base.parameters
+    )
+    own = base.inherited
+    dependencies = derived.inherited.dependencies
+    inherited = own._replace(
+        dependencies=(*(each for each in own.dependencies if each not in dependencies), *dependencies),
+        parameters=own.parameters or _copied_parameters(base.parameters, parameters),
+        extensions=(*own.extensions, derived) if is_served else (),
+    )
+    return dataclasses.replace(base, markers=markers, parameters=parameters, inherited=inherited)
 
 
 def _copied_parameters(
@@ -356,7 +383,9 @@ class _ScheduledDependencies:
         running = next((each for each in definitions if each.runs), None)
         if running is not None and running.function is running.layers[0]:
             self.entries += running.dependencies(method).items()
-        self._member_names = {id(value): name for base in cls.__mro__ for name, value in vars(base).items()}
+        self._member_names = {
+            id(value): name for base in lineage_of(cls) for name, value in vars(base).items()
+        }
         self._global_ids = {
             id(value) for each in definitions for value in inspect.unwrap(each.function).__globals__.values()
         }

@@ -12,6 +12,20 @@ from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw.errors import InterfaceError
 
 
+def without_inherited_routes(operations: list[HttpOperation]) -> list[HttpOperation]:
+    """Leave out the routes of a base service that a derived service of the same object also has."""
+
+    def route_of(operation: HttpOperation) -> tuple[str, str]:
+        return operation.verb, path_shape(operation.path.template)
+
+    routes = {(each.method.path, route_of(each)) for each in operations}
+    return [
+        each
+        for each in operations
+        if not any((derived.path, route_of(each)) in routes for derived in each.method.inherited.extensions)
+    ]
+
+
 class OperationRouter:
     """Finds the operation for a request. A literal path segment takes precedence over a parameter.
 
@@ -22,7 +36,7 @@ class OperationRouter:
     def __init__(self, operations: Iterable[HttpOperation]) -> None:
         self._literal: dict[str, dict[str, HttpOperation]] = {}
         templates: dict[str, dict[str, HttpOperation]] = {}
-        for operation in operations:
+        for operation in without_inherited_routes([*operations]):
             # A shape is a path without the names of its parameters, so routes that match the same requests share one.
             shape = path_shape(operation.path.template)
             by_verb = (templates if "{" in shape else self._literal).setdefault(shape, {})

@@ -16,7 +16,7 @@ from rpcfw._core.method_codec import codec_of
 from rpcfw._core.tree import node_of
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
 from rpcfw._protocols.http.operation import HttpOperation
-from rpcfw._protocols.http.routing.router import OperationRouter
+from rpcfw._protocols.http.routing.router import OperationRouter, without_inherited_routes
 from rpcfw._protocols.http.routing.routes import Route, operations_of, routes_of
 from rpcfw._protocols.http.schemas.json_schema import Json, Schemas, unique_name
 from rpcfw._protocols.http.schemas.omitted_fields import DocumentSchemas
@@ -129,6 +129,8 @@ def _entries(methods: Sequence[MethodSpec], options: DocumentOptions) -> list[_E
         )
         if route is not None or not options.rest_only
     ]
+    kept = {id(each) for each in without_inherited_routes([each.operation for each in entries])}
+    entries = [each for each in entries if id(each.operation) in kept]
     OperationRouter(each.operation for each in entries)  # rejects conflicting routes
     return [each for each in entries if each.route is None or each.route.include_in_schema]
 

@@ -1,0 +1,65 @@
+"""Finds the members that a class gets from its interfaces, which generated skeletons name but do not extend."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from rpcfw._core.checks.function_bodies import is_empty
+from rpcfw._core.hints import signature_of
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
+from rpcfw._core.interface.spec import ServiceSpec
+
+
+def interfaces_behind(cls: type) -> list[type]:
+    """Return the interfaces of a class's skeletons, and their bases. Each comes before its own bases."""
+    specs = [
+        spec for base in cls.__mro__ if isinstance(spec := vars(base).get(SERVICE_ATTRIBUTE), ServiceSpec)
+    ]
+    found = [base for spec in specs for base in spec.interface.__mro__ if base not in cls.__mro__]
+    # A shared base takes the last of its positions.
+    return [*dict.fromkeys(reversed(found))][::-1]
+
+
+def lineage_of(cls: type) -> list[type]:
+    """Return the classes whose declarations apply to a class, nearest first."""
+    return [*cls.__mro__[:-1], *interfaces_behind(cls)]
+
+
+def member_of(classes: Iterable[type], name: str) -> Any:
+    """Return a member from the first class that defines it, or None."""
+    return next((vars(cls)[name] for cls in classes if name in vars(cls)), None)
+
+
+def is_concrete_method(member: Any) -> bool:
+    """Return whether a member of a class is a method that has a body and is not abstract."""
+    binds = isinstance(member, classmethod) or (callable(member) and hasattr(type(member), "__get__"))
+    return binds and not getattr(member, "__isabstractmethod__", False) and not is_empty(member)
+
+
+def hooks_of(cls: type, classes: Iterable[type], is_hook: Callable[[object], object]) -> list[str]:
+    """Return the names of the hooks that `classes`, which are from the lineage of `cls`, declare for it."""
+    names = (
+        name
+        for base in classes
+        for name, member in vars(base).items()
+        if is_hook(member) and (base in cls.__mro__ or _has_hook(cls, name))
+    )
+    return [*dict.fromkeys(names)]
+
+
+def _has_hook(cls: type, name: str) -> bool:
+    """Return whether a skeleton's subclass has a method to run for a hook that its interface declares.
+
+    The subclass may omit the hook, or use its name for an attribute or for a method that needs arguments.
+    """
+    member = member_of(lineage_of(cls), name)
+    if not is_concrete_method(member):
+        return False
+    if inspect.isfunction(member):
+        try:
+            signature_of(member).bind(None)
+        except TypeError:
+            return False
+    return True
