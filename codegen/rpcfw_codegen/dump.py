@@ -20,9 +20,9 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, Final, TypedDict
 
-from rpcfw._core.hints import is_protocol
+from rpcfw._core.hints import UnresolvedAnnotation, is_protocol
 from rpcfw._core.interface import MethodSpec, Schema, ServiceSpec
 from rpcfw._core.interface.contract import contract_schema
 from rpcfw._core.interface.declare import spec_of, specs_of
@@ -30,10 +30,12 @@ from rpcfw._core.interface.dependencies import dependencies_of, dependency_of, p
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import checks_of
 from rpcfw._core.interface.implementation import implemented_class_spec
+from rpcfw._core.interface.inspection import allows_stale_stubs
 from rpcfw._core.interface.markers import Guard, Marker, guards_in, is_service
 from rpcfw._core.interface.schema_file import document_of
 from rpcfw._core.interface.spec import ContractMarker
 from rpcfw._core.text.module_files import locate
+from rpcfw._core.tree import Choice, Record, node_of
 from rpcfw.errors import InterfaceError
 from rpcfw_codegen.discover import (
     SourceModule,
@@ -50,6 +52,20 @@ from rpcfw_codegen.proto.compatibility import protobuf_schema
 _NOT_PRODUCT: Final = {"conftest", "noxfile", "setup", "test", "tests"}
 
 
+class Sources(TypedDict):
+    """The files from which a version was loaded. They depend on the machine, so schema files omit them.
+
+    Attributes:
+        target: The files of the requested module, package or directory.
+        interfaces: The file that declares each service.
+        types: The files of the services' base classes, messages, enums and errors.
+    """
+
+    target: list[str]
+    interfaces: dict[str, str]
+    types: list[str]
+
+
 def services_in(text: str, directory: Path) -> list[Schema]:
     """Return the schemas of the services in a module, package or directory, sorted by name.
 
@@ -57,6 +73,10 @@ def services_in(text: str, directory: Path) -> list[Schema]:
         text: A module name, a file path, a package directory, or a directory of modules and packages.
         directory: The base directory for module names and relative paths.
     """
+    return _load(text, directory)[0]
+
+
+def _load(text: str, directory: Path) -> tuple[list[Schema], Sources]:
     unread: list[str] = []
     modules = [*_modules(text, directory, unread)]
     classes = [cls for module in modules for _, cls in classes_in(module, module.__name__, set())]
@@ -82,7 +102,39 @@ def services_in(text: str, directory: Path) -> list[Schema]:
         if unread and not schema["declared"]:
             schema["unread"] = unread
         schemas.append(schema)
-    return schemas
+    return schemas, _sources(modules, found)
+
+
+def _sources(modules: list[ModuleType], services: dict[str, ServiceSpec]) -> Sources:
+    used = {cls.__module__ for spec in services.values() for cls in _classes_of(spec)}
+    return Sources(
+        target=[file for module in modules if (file := _file_of(module.__name__))],
+        interfaces={
+            name: file for name, spec in services.items() if (file := _file_of(spec.interface.__module__))
+        },
+        types=[file for module in used if (file := _file_of(module))],
+    )
+
+
+def _classes_of(spec: ServiceSpec) -> Iterator[type]:
+    """Yield an interface with its base classes, messages, enums and errors."""
+    yield from spec.interface.__mro__
+    for method in spec.methods.values():
+        yield from method.raises
+        for declared in (method.result, *(each.type for each in method.parameters)):
+            with contextlib.suppress(UnresolvedAnnotation):
+                yield from (
+                    node.cls for node in node_of(declared).walk() if isinstance(node, Record | Choice)
+                )
+
+
+def _file_of(module: str) -> str | None:
+    """Return the file of an imported module, unless it is part of Python, rpcfw or their typing libraries."""
+    package = module.partition(".")[0]
+    if package in sys.stdlib_module_names or package in ("rpcfw", "pydantic", "typing_extensions"):
+        return None
+    file = getattr(sys.modules.get(module), "__file__", None)
+    return str(Path(file).resolve()) if file else None
 
 
 def _declared_services(target: str, classes: list[type]) -> dict[str, ServiceSpec]:
@@ -291,12 +343,14 @@ def main() -> None:
     """Print the schemas or an error as JSON. Output from imported modules is redirected to stderr."""
     output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # also for C libraries and child processes
+    allows_stale_stubs.set(True)
     try:
-        document = as_json(services_in(sys.argv[1], Path.cwd()))
+        services, sources = _load(sys.argv[1], Path.cwd())
+        document = json.dumps({**document_of(services), "sources": sources})
     except (CodegenError, InterfaceError) as error:
         document = json.dumps({"error": str(error)})
     with output:
-        output.write(document.encode())  # UTF-8 in any locale
+        output.write(document.encode())
     atexit._run_exitfuncs()
     os._exit(0)  # a normal exit would wait for the threads that the modules started
 

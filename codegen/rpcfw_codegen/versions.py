@@ -6,6 +6,7 @@ This module loads the schemas and formats the report. The comparison is in
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import os
@@ -19,7 +20,8 @@ import rpcfw._core.interface
 from rpcfw._core.interface import Schema
 from rpcfw._core.interface.schema_file import SchemaFileError, read_schemas
 from rpcfw._core.interface.versions.compatibility import compare_all, is_numbered
-from rpcfw_codegen.dump import as_json
+from rpcfw._core.interface.versions.sides import SERVED, Sides, sides_of
+from rpcfw_codegen.dump import Sources, as_json
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.methods import method_changes
 from rpcfw_codegen.proto.compatibility import protobuf_changes
@@ -66,6 +68,8 @@ class CompatibilityReport:
     findings: tuple[Finding, ...]
     notes: tuple[str, ...] = ()
     """The parts of the contract that could not be compared, and why."""
+    shared: tuple[str, ...] = ()
+    """The services whose interface was not compared, because both versions import it from the same file."""
 
     @property
     def breaking(self) -> tuple[Finding, ...]:
@@ -94,7 +98,9 @@ class CompatibilityReport:
     def summary(self) -> str:
         """Return a sentence with the number of changes at each severity."""
         compared = f"from {self.old} to {self.new}, {_counted(self.services, 'service')}"
-        if not self.findings:
+        if self.shared:
+            compared += f"; not compared: the shared interface of {', '.join(self.shared)}"
+        elif not self.findings:
             return f"no change {compared}"
         warnings = f", {_counted(len(self.warnings), 'warning')}" if self.warnings else ""
         return f"{len(self.breaking)} breaking{warnings} and {_counted(len(self.safe), 'safe change')} {compared}"
@@ -127,12 +133,18 @@ def check(old: str, new: str, *, directory: Path | None = None) -> Compatibility
         CodegenError: If either version cannot be loaded.
     """
     directory = directory or Path.cwd()
-    before, after = ({s["service"]: s for s in schemas_of(side, directory)} for side in (old, new))
+    old_schemas, old_sources = _load(old, directory)
+    new_schemas, new_sources = _load(new, directory)
+    before, after = ({s["service"]: s for s in schemas} for schemas in (old_schemas, new_schemas))
+    sides: dict[str, Sides] = {}
+    with contextlib.suppress(LookupError, TypeError, AttributeError):  # an invalid schema is reported below
+        sides = sides_of([*old_schemas, *new_schemas])
     findings: list[Finding] = []
     for service in dict.fromkeys([*before, *after]):
-        sides = ([schemas[service]] if service in schemas else [] for schemas in (before, after))
+        was, now = ([schemas[service]] if service in schemas else [] for schemas in (before, after))
         try:
-            changes = [*compare_all(*sides), *protobuf_changes(before.get(service), after.get(service))]
+            changes = compare_all(was, now, sides.get(service, SERVED))
+            changes += protobuf_changes(before.get(service), after.get(service))
             changes += method_changes(before.get(service, {}), after.get(service, {}))
             changes += route_changes(service, before, after)
         except (LookupError, TypeError, AttributeError) as error:
@@ -155,10 +167,25 @@ def check(old: str, new: str, *, directory: Path | None = None) -> Compatibility
                 )
             )
     findings.sort(key=lambda finding: (not finding.breaking, not finding.warning))
-    notes: list[str] = []
+    files = _shared_files(old_sources, new_sources)
+    interfaces = old_sources["interfaces"].items() & new_sources["interfaces"].items()
+    shared = sorted(name for name, file in interfaces if file in files)
+    notes = [
+        f"both versions import {file}, so changes to it are not detected; to compare it, save each version "
+        "with `rpcfw gen MODULE --schema` in its own environment"
+        for file in sorted(files)
+    ]
     for name in sorted(before.keys() & after):
         notes += [*_gaps(old, before[name], after[name]), *_gaps(new, after[name], before[name])]
-    return CompatibilityReport(old, new, len(before | after), tuple(findings), tuple(dict.fromkeys(notes)))
+    return CompatibilityReport(
+        old, new, len(before | after), tuple(findings), tuple(dict.fromkeys(notes)), tuple(shared)
+    )
+
+
+def _shared_files(old: Sources, new: Sources) -> set[str]:
+    """Return the contract's files that both versions use, except those that the user specified for both."""
+    specified = {*old["target"]} & {*new["target"]}
+    return ({*old["types"]} & {*new["types"]}) - specified
 
 
 def _gaps(side: str, schema: Schema, other: Schema) -> Iterator[str]:
@@ -192,9 +219,12 @@ def schemas_of(side: str, directory: Path | None = None) -> list[Schema]:
     Raises:
         CodegenError: If the target cannot be loaded.
     """
-    directory = directory or Path.cwd()
+    return _load(side, directory or Path.cwd())[0]
+
+
+def _load(side: str, directory: Path) -> tuple[list[Schema], Sources]:
     if side.lower().endswith(".json"):
-        return _from_file(side, directory)
+        return _from_file(side, directory), Sources(target=[], interfaces={}, types=[])
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(_import_path())}
     command = [sys.executable, "-P", "-m", "rpcfw_codegen.dump", side]
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, check=False)
@@ -204,8 +234,7 @@ def schemas_of(side: str, directory: Path | None = None) -> list[Schema]:
     document = json.loads(done.stdout)
     if "error" in document:
         raise CodegenError(f"{side}: {document['error']}")
-    services: list[Schema] = document["services"]
-    return services
+    return document["services"], document["sources"]
 
 
 def schema_document(side: str, directory: Path | None = None) -> str:

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from rpcfw_codegen import CodegenError, check, schema_document, schemas_of
+from rpcfw_codegen.dump import as_json, services_in
 from tests.codegen.conftest import Project
 
 OLD = """
@@ -174,3 +175,116 @@ def test_a_side_that_cannot_be_read_is_named_with_the_reason(
     versions.module("exits.py", "import os\nos._exit(7)")
     with pytest.raises(CodegenError, match=message):
         check("old", side, directory=versions.root)
+
+
+@pytest.mark.slow
+def test_a_contract_that_both_versions_import_is_not_called_unchanged(
+    versions: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(versions.root / "new"))
+    versions.module("server/app.py", "from contract import Orders\nclass Stored(Orders): ...")
+    report = check("server", "new", directory=versions.root)
+    assert report.summary().endswith("; not compared: the shared interface of shop.Orders")
+    report = check("server", "server/app.py", directory=versions.root)
+    assert "no change" not in report.text()
+    (note,) = report.notes
+    assert str(versions.root / "new" / "contract.py") in note
+    assert versions.root.name not in schema_document("server", versions.root)
+
+
+@pytest.mark.slow
+def test_messages_that_both_versions_import_get_a_note(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shared = project.module("installed/messages.py", "")
+    monkeypatch.setenv("PYTHONPATH", str(shared.parent))
+    for side in ("old", "new"):
+        project.module(f"{side}/contract.py", "from messages import Order" + OLD)
+    (note,) = check("old", "new", directory=project.root).notes
+    assert str(shared) in note
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("old", "new", "kind"),
+    [("int) -> Order", "int, by: str) -> Order", "parameter added"), ("drop", "cancel", "method removed")],
+)
+def test_a_package_with_stale_stubs_is_compared(project: Project, old: str, new: str, kind: str) -> None:
+    project.package("shop")
+    project.module("shop/contract.py", OLD)
+    project.write("shop", "shop/stubs")
+    project.module("shop/client.py", "from shop.stubs import OrdersStub")
+    released = saved(project, "shop", "old.json")
+    project.module("shop/contract.py", OLD.replace(old, new))
+    assert [each.kind for each in check(released, "shop", directory=project.root).breaking] == [kind]
+
+
+def saved(project: Project, target: str, name: str) -> str:
+    """Save a schema without a subprocess, and return its path."""
+    project.forget()
+    (project.root / name).write_text(as_json(services_in(target, project.root)))
+    return str(project.root / name)
+
+
+def saved_versions(project: Project, old: str, new: str) -> tuple[str, str]:
+    project.module("before.py", old)
+    project.module("after.py", new)
+    return saved(project, "before", "old.json"), saved(project, "after", "new.json")
+
+
+REFERENCES = """
+@rpcfw.service("shop.Shop")
+class Shop(Protocol):
+    async def open(self) -> list[rpcfw.Ref["Cart"] | None]: ...
+    async def watch(self, listener: rpcfw.Ref["Listener"]) -> None: ...
+    async def swap(self, token: rpcfw.Ref["Token"]) -> rpcfw.Ref["Token"]: ...
+
+@rpcfw.service("shop.cart")
+class Cart(Protocol):
+    async def add(self) -> None: ...
+
+@rpcfw.service
+class Listener(Protocol):
+    async def notify(self, job: rpcfw.Ref["Job"]) -> None: ...
+
+@rpcfw.service
+class Job(Protocol):
+    async def stop(self) -> None: ...
+
+@rpcfw.service
+class Token(Protocol):
+    async def spend(self) -> None: ...
+"""
+
+
+def test_a_reference_to_another_service_is_breaking(project: Project) -> None:
+    report = check(*saved_versions(project, REFERENCES, REFERENCES.replace("shop.cart", "shop.v2.cart")))
+    (finding,) = (each for each in report.breaking if each.kind == "reference changed")
+    assert "shop.cart and now refers to shop.v2.cart" in finding.message
+
+
+def test_the_class_name_of_a_reference_only_counts_if_a_schema_lacks_the_service(project: Project) -> None:
+    old, new = saved_versions(project, REFERENCES, REFERENCES.replace("Cart", "Basket"))
+    assert not check(old, new).findings
+    earlier = project.root / "earlier.json"
+    earlier.write_text((project.root / old).read_text().replace("reference_service", "unknown"))
+    assert not check(str(earlier), old).findings
+    assert [each.kind for each in check(str(earlier), new).breaking] == ["reference changed"]
+
+
+@pytest.mark.parametrize(
+    ("method", "callers", "owners"),
+    [
+        ("open", "clients", "servers"),
+        ("add", "clients", "servers"),
+        ("notify", "servers", "clients"),
+        ("stop", "clients", "servers"),
+        ("spend", "clients or servers", "clients or servers"),
+    ],
+)
+def test_a_change_names_the_side_that_implements_the_service(
+    project: Project, method: str, callers: str, owners: str
+) -> None:
+    removed, added = check(*saved_versions(project, REFERENCES, REFERENCES.replace(method, "other"))).findings
+    assert f"old {callers} that call it" in removed.message
+    assert f"old {owners} answer UNIMPLEMENTED" in added.message

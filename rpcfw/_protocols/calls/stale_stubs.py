@@ -15,6 +15,7 @@ from types import FunctionType
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import REQUIRED, MethodSpec, ServiceSpec
 from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.interface.inspection import allows_stale_stubs
 from rpcfw._core.interface.spec import Parameter
 from rpcfw.errors import InterfaceError
 
@@ -25,6 +26,8 @@ def reconcile(stub: type, *, is_async: bool) -> None:
     Raises:
         InterfaceError: A method of the stub can no longer call the interface correctly.
     """
+    if allows_stale_stubs.get():
+        return
     lacks_parameters = False
     for function, method in _generated_methods(stub):
         written = list(signature_of(function).parameters.values())[1:]

@@ -194,10 +194,22 @@ class Comparison:
         # Two tuples only get here if their lengths differ. The key "reference" marks a `Ref[...]`.
         elif kinds[0] != kinds[1] or kinds[0] == "tuple" or ("reference" in old) != ("reference" in new):
             found.add(self._other_type(old, new, path), always)
-        elif old.get("reference") != new.get("reference"):
-            # The message can still be decoded. The methods are compared when the reference is called.
-            text = f"{self._was(old, new)}: calls on it fail unless both are the same service; add a new field instead"
-            found.add(Drift(path, "reference changed", text, at_least="breaking"), always)
+        elif "reference" in old:
+            found.add(self._references(old, new, path), always)
+
+    def _references(self, old: Schema, new: Schema, path: str) -> Drift | None:
+        """Compare two references by service name, or by class name if a schema does not record the service."""
+        was, now = old.get("reference_service"), new.get("reference_service")
+        if was and now:
+            if was == now:
+                return None
+            text = f"it referred to {was} and now refers to {now}: calls on it fail"
+        elif old["reference"] == new["reference"]:
+            return None
+        else:
+            text = f"{self._was(old, new)}: calls on it fail unless both are the same service"
+        # The message can still be decoded. The methods are compared when the reference is called.
+        return Drift(path, "reference changed", f"{text}; add a new field instead", at_least="breaking")
 
     def _custom_types(self, old: Schema, new: Schema, path: str) -> Drift | None:
         """Compare the protobuf messages or registered classes to which two encoded values are converted."""
@@ -279,7 +291,11 @@ class Comparison:
         for key, member in after.items():
             if key not in before:
                 name = key if isinstance(key, str) else spell(member, self._new)
-                text = f"{name} is possible here now: the old version refuses it; send it only once all sides are new"
+                effect = "refuses it"
+                has_float = any(each["kind"] == "float" for each in before.values())
+                if member["kind"] == "int" and has_float and not old.get("untagged"):
+                    effect = "reads it as a float, which rounds large integers"
+                text = f"{name} is possible here now: the old version {effect}; send it only once all sides are new"
                 found.add(Drift(path, "union member added", text, FINE, _unexpected(name)), always)
 
     def _swapped_class(self, before: _Members, after: _Members, path: str) -> Drift | None:

@@ -15,6 +15,7 @@ from rpcfw._core.interface.kinds import Schema
 from rpcfw._core.interface.versions.comparison import Comparison
 from rpcfw._core.interface.versions.drift import Drift, Level
 from rpcfw._core.interface.versions.members import Owner
+from rpcfw._core.interface.versions.sides import SERVED, Sides
 
 _MAX_LISTED_METHODS: Final = 5
 """The maximum number of methods to list for a changed message type."""
@@ -39,12 +40,13 @@ class Change:
     warning: bool = False
 
 
-def compare(old: Schema, new: Schema) -> list[Change]:
+def compare(old: Schema, new: Schema, sides: Sides = SERVED) -> list[Change]:
     """List the changes between two versions of a service or type, in declaration order.
 
     Args:
         old: The old version's schema, from `service_schema` or `schema_of`.
         new: The new version's schema.
+        sides: The peers that call and implement the service.
     """
     definitions = old["definitions"], new["definitions"]
     # Only the schema of a single type has this key.
@@ -60,7 +62,7 @@ def compare(old: Schema, new: Schema) -> list[Change]:
     comparison = Comparison(
         *definitions, constraints=have_constraints, full_contract=are_full, detailed=are_detailed, grpc=grpc
     )
-    return _changes(_service(old, new, comparison))
+    return _changes(_service(old, new, comparison, sides))
 
 
 def _grpc_level(old: Schema, new: Schema) -> Level:
@@ -89,13 +91,13 @@ def is_numbered(schema: Schema) -> bool:
     return "protobuf" in schema or any("numbered" in each for each in (schema, *schema["methods"].values()))
 
 
-def compare_all(old: Iterable[Schema], new: Iterable[Schema]) -> list[Change]:
+def compare_all(old: Iterable[Schema], new: Iterable[Schema], sides: Sides = SERVED) -> list[Change]:
     """List the changes between two sets of services, which are matched by name."""
     before, after = ({schema["service"]: schema for schema in schemas} for schemas in (old, new))
     changes: list[Change] = []
     for name, schema in before.items():
         if name in after:
-            changes += compare(schema, after[name])
+            changes += compare(schema, after[name], sides)
         else:
             text = "the service was removed: its clients get UNIMPLEMENTED; keep it until they are gone"
             # If the checked code only imported the interface, its implementation may have been a test double. Removing
@@ -127,7 +129,7 @@ def _changes(found: Iterable[tuple[str, Drift]]) -> list[Change]:
     return changes
 
 
-def _service(old: Schema, new: Schema, comparison: Comparison) -> Iterator[tuple[str, Drift]]:
+def _service(old: Schema, new: Schema, comparison: Comparison, sides: Sides) -> Iterator[tuple[str, Drift]]:
     name = old["service"]
     if new["service"] != name:
         text = f"the service is now named {new['service']}: neither side finds the other; keep the name"
@@ -140,18 +142,21 @@ def _service(old: Schema, new: Schema, comparison: Comparison) -> Iterator[tuple
     for key, method in old["methods"].items():
         path = f"{name}.{key}"
         if key not in new["methods"]:
-            text = "the method was removed: old clients that call it get UNIMPLEMENTED; keep it until they are gone"
+            text = (
+                f"the method was removed: old {sides.callers} that call it get UNIMPLEMENTED; "
+                "keep it until they are gone"
+            )
             yield path, Drift(path, "method removed", text, at_least="breaking")
             continue
-        for drift in _method(method, new["methods"][key], path, comparison):
+        for drift in _method(method, new["methods"][key], path, comparison, sides):
             yield path, drift
     for key in new["methods"]:
         if key not in old["methods"]:
-            text = "the method was added: old servers answer UNIMPLEMENTED until they are replaced"
+            text = f"the method was added: old {sides.owners} answer UNIMPLEMENTED until they are replaced"
             yield f"{name}.{key}", Drift(f"{name}.{key}", "method added", text)
 
 
-def _method(old: Schema, new: Schema, path: str, comparison: Comparison) -> Iterator[Drift]:
+def _method(old: Schema, new: Schema, path: str, comparison: Comparison, sides: Sides) -> Iterator[Drift]:
     if old["kind"] != new["kind"]:
         text = f"the call was {old['kind']} and is now {new['kind']}: the sides wait for each other; add a new method"
         yield Drift(path, "kind changed", text, at_least="breaking")
@@ -166,15 +171,16 @@ def _method(old: Schema, new: Schema, path: str, comparison: Comparison) -> Iter
     parameters = _parameters(old["parameters"], new["parameters"], path, comparison)
     yield from map(_for_tool, parameters) if "tool" in old and "tool" in new else parameters
     yield from _drifts(comparison.types(old["result"], new["result"], f"{path}.return"), "written")
-    yield from _raises(old["raises"], new["raises"], path, comparison)
+    yield from _raises(old["raises"], new["raises"], path, comparison, sides)
     if old["timeout_s"] != new["timeout_s"]:
         text = f"timeout_s was {old['timeout_s']} and is now {new['timeout_s']}: each client uses its own"
         yield Drift(path, "timeout changed", text)
     if old["idempotent"] != new["idempotent"]:
         text = (
-            "the method is idempotent now: new clients may call again after a failure, old servers must tolerate that"
+            f"the method is idempotent now: new {sides.callers} may call again after a failure, "
+            f"old {sides.owners} must tolerate that"
             if new["idempotent"]
-            else "the method is no longer idempotent: old clients still call again after a failure; make sure "
+            else f"the method is no longer idempotent: old {sides.callers} still call again after a failure; make sure "
             "that this does no harm"
         )
         yield Drift(path, "idempotent changed", text)
@@ -204,18 +210,23 @@ def _parameters(old: list[Schema], new: list[Schema], path: str, comparison: Com
         yield Drift(path, "parameters reordered", text)
 
 
-def _raises(old: list[Schema], new: list[Schema], path: str, comparison: Comparison) -> Iterator[Drift]:
+def _raises(
+    old: list[Schema], new: list[Schema], path: str, comparison: Comparison, sides: Sides
+) -> Iterator[Drift]:
     before, after = ({error["name"]: error for error in errors} for errors in (old, new))
     for name, error in before.items():
         if name in after:
             where = f"{path}.raises.{name}"
             yield from _drifts(comparison.types(error["type"], after[name]["type"], where), "written")
         else:
-            text = f"the error {name} was removed: where old servers raise it, it arrives at new clients as RpcError"
+            text = (
+                f"the error {name} was removed: where old {sides.owners} raise it, "
+                f"it arrives at new {sides.callers} as RpcError"
+            )
             yield Drift(f"{path}.raises.{name}", "error removed", text)
     for name in after:
         if name not in before:
-            text = f"the error {name} was added: it arrives at old clients as RpcError"
+            text = f"the error {name} was added: it arrives at old {sides.callers} as RpcError"
             yield Drift(f"{path}.raises.{name}", "error added", text)
 
 
