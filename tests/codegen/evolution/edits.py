@@ -1,5 +1,6 @@
 """The catalogue of edits. Each changes an interface in place, and none knows whether it is safe."""
 
+import itertools
 from functools import partial
 
 from tests.codegen.evolution.constraints import FREE, LOOSE, TIGHT, Constrained
@@ -13,7 +14,9 @@ from tests.codegen.evolution.shapes import (
     Choice,
     Container,
     Enumeration,
+    Error,
     Record,
+    Reference,
     Scalar,
     Union,
     Variable,
@@ -249,9 +252,11 @@ def change_argument(draw, variable):
 
 @edit("change class style", partial(outside_unions, Record))
 def change_style(draw, record):
-    record.style = draw.pick(RECORD_HEADS)
+    if not isinstance(record, Error):
+        record.style = draw.pick(RECORD_HEADS)
 
 
+@edit("rename referenced class", every(Reference))
 @edit("rename class", every(Record))
 @edit("rename enum", every(Enumeration))
 @edit("rename method", every(Method))
@@ -287,3 +292,33 @@ def remove_method(draw, interface):
 @edit("reorder methods", lambda interface: [interface])
 def reorder_methods(draw, interface):
     interface.methods = rotate(draw, interface.methods)
+
+
+@edit("swap positional fields", every(Record, lambda shape: shape.style == "array struct"))
+def swap_positions(draw, record):
+    """Swap two fields that differ only in name, so that no other finding can hide a missed reordering."""
+    first, second = draw.pick(
+        (one, other)
+        for one, other in itertools.combinations(record.slots, 2)
+        if (one.annotation(), one.default) == (other.annotation(), other.default)
+    )
+    first.name, second.name = second.name, first.name
+
+
+@edit("refer to another service", every(Reference))
+def change_service(draw, reference):
+    reference.services.append(f"shop.Next{reference.name}")
+
+
+@edit("add error", every(Method, lambda method: not method.error))
+def add_error(draw, method):
+    method.error = draw.error()
+
+
+@edit("remove error", every(Method, lambda method: method.error))
+def remove_error(draw, method):
+    method.error = None
+
+
+edit("append optional error field", every(Error))(append_optional)
+edit("add required error field", every(Error))(add_required)

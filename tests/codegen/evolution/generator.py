@@ -12,7 +12,9 @@ from tests.codegen.evolution.shapes import (
     Choice,
     Container,
     Enumeration,
+    Error,
     Record,
+    Reference,
     Scalar,
     Slot,
     Union,
@@ -51,7 +53,7 @@ class Generator(random.Random):
         if self.random() > 0.25:
             return Interface(methods, None)
         variable = Variable("T", self.record(0, in_pydantic=True))
-        slot = self.choice(methods[0].parts())
+        slot = self.choice([*methods[0].slots, methods[0].result])
         slot.shape = self.choice([variable, self.generic(variable), self.container(self.generic(variable))])
         return Interface(methods, variable)
 
@@ -60,7 +62,17 @@ class Generator(random.Random):
         slots.sort(key=lambda slot: bool(slot.default))
         shape = self.choice([self.choice(slots).shape, self.shape(2, in_pydantic=False)])
         result = Slot("result", shape, nullable=self.random() < 0.15)
-        return Method(self.name("call"), slots, result, self.random() < 0.15, self.random() < 0.15)
+        method = Method(self.name("call"), slots, result, self.random() < 0.15, self.random() < 0.15)
+        if self.random() < 0.15:
+            slot = self.choice([*slots, result])
+            name = self.name("Handle")
+            slot.shape = Reference(name, [f"shop.{name}"], slot.shape)
+        if self.random() < 0.2:
+            method.error = self.error()
+        return method
+
+    def error(self):
+        return Error(self.name("Failure"), "error", self.slots("field", 0, in_pydantic=True))
 
     def slots(self, stem, depth, in_pydantic):
         slots = []

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from tests.codegen.evolution.shapes import Enumeration, Record, Shape, Slot, Variable
+from tests.codegen.evolution.shapes import Enumeration, Error, Record, Reference, Shape, Slot, Variable
 
 IMPORTS = """\
 import dataclasses, enum
@@ -16,6 +16,7 @@ import msgspec, pydantic, rpcfw
 from annotated_types import Interval, Len
 from msgspec import Meta, Struct
 from pydantic import BaseModel, Field, StringConstraints
+from tests.codegen.evolution.meaning import Box, unboxed
 
 T = TypeVar("T")
 U = TypeVar("U")"""
@@ -28,9 +29,14 @@ class Method(Shape):
     result: Slot
     streams: bool = False
     keyword_only: bool = False
+    error: Error | None = None
 
     def parts(self):
-        return [*self.slots, self.result]
+        errors = [self.error] if self.error else []
+        return [*self.slots, self.result, *errors]
+
+    def has_references(self):
+        return any(isinstance(shape, Reference) for shape in self.walk())
 
     def positional(self):
         """Return the parameters before the `*`, which Python needs if a required one follows a default."""
@@ -43,15 +49,18 @@ class Method(Shape):
 
     def declaration(self):
         head = self._head(annotated=True)
+        marker = f"    @rpcfw.method(raises=[{self.error.name}])\n" if self.error else ""
         if self.streams:
-            return f"    {head} -> AsyncIterator[{self.result.annotation()}]: ..."
-        return f"    async {head} -> {self.result.annotation()}: ..."
+            return f"{marker}    {head} -> AsyncIterator[{self.result.annotation()}]: ..."
+        return f"{marker}    async {head} -> {self.result.annotation()}: ..."
 
     def implementation(self):
-        arguments = ", ".join(f"{slot.name}={slot.name}" for slot in self.slots)
+        arguments = ", ".join(f"{slot.name}=await unboxed({slot.name})" for slot in self.slots)
         return (
             f"    async {self._head(annotated=False)}:\n"
             f"        self.calls.append(({self.name!r}, dict({arguments})))\n"
+            "        if isinstance(self.result, Exception):\n"
+            "            raise self.result\n"
             f"        {'yield' if self.streams else 'return'} self.result"
         )
 
@@ -78,7 +87,7 @@ class Interface(Shape):
         return [shape for shape in dict.fromkeys(self.walk()) if isinstance(shape, kind)]
 
     def source(self):
-        blocks = [IMPORTS, *(shape.definition() for shape in self.find(Record | Enumeration))]
+        blocks = [IMPORTS, *(shape.definition() for shape in self.find(Record | Enumeration | Reference))]
         methods = "\n".join(method.declaration() for method in self.methods)
         service = "@rpcfw.service('shop.Shop')\nclass Shop"
         if self.variable:
@@ -88,6 +97,7 @@ class Interface(Shape):
             blocks.append(f"{service}(Protocol):\n{methods}")
         return "\n\n".join(blocks) + "\n"
 
-    def implementation(self):
+    def implementation(self, uses_skeleton):
+        base = "skeletons import ShopSkeleton" if uses_skeleton else "contract import Shop"
         methods = "\n".join(method.implementation() for method in self.methods)
-        return f"from contract import *\n\nclass Recorder(Shop):\n{methods}\n"
+        return f"from contract import *\nfrom {base} as Base\n\nclass Recorder(Base):\n{methods}\n"

@@ -12,6 +12,21 @@ def original(name):
     return name.removesuffix(RENAMED)
 
 
+class Box:
+    """The object behind a reference."""
+
+    def __init__(self, value):
+        self.value = value
+
+    async def read(self):
+        return self.value
+
+
+async def unboxed(value):
+    """Return the content of a box or of its proxy. Other values are returned unchanged."""
+    return await value.read() if hasattr(value, "read") else value
+
+
 def members_of(value):
     members = value if isinstance(value, enum.Flag) else [value]
     return {original(member.name) for member in members}
@@ -22,12 +37,14 @@ class Oracle:
 
     Args:
         lossy: Accept a default in place of a lost value, and an equal number of another type.
+        rounds: Accept the nearest float in place of an integer.
     """
 
-    def __init__(self, sender, receiver, lossy):
+    def __init__(self, sender, receiver, lossy, rounds):
         self.sender = sender
         self.receiver = receiver
         self.lossy = lossy
+        self.rounds = rounds
 
     def values(self, path, sent, received):
         ours = self.sender.record_of(sent)
@@ -76,4 +93,6 @@ class Oracle:
             if self.lossy:
                 return members_of(received) <= members_of(sent)
             return members_of(received) == members_of(sent)
+        if self.rounds and type(sent) is int and type(received) is float:
+            return float(sent) == received
         return sent == received and (self.lossy or type(sent) is type(received))

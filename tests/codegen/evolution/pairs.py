@@ -18,17 +18,19 @@ class Pair:
 
     Attributes:
         lock: When the lock file is created: "before release", "after release" but before the edit, or "never".
+        uses_skeleton: Whether the servers subclass a generated skeleton instead of the interface.
     """
 
     edit: str
     old: Interface
     new: Interface
     lock: str
+    uses_skeleton: bool = False
 
     def __str__(self):
         old, new = (each.source().removeprefix(IMPORTS).splitlines() for each in (self.old, self.new))
         lines = [line for line in difflib.ndiff(old, new) if line.strip() and not line.startswith("?")]
-        return "\n".join([f"{self.edit}; lock file: {self.lock}", *lines])
+        return "\n".join([f"{self.edit}; lock file: {self.lock}; skeleton: {self.uses_skeleton}", *lines])
 
 
 def pair_of(seed):
@@ -52,9 +54,8 @@ def pair_of(seed):
         except NoTargetError:
             continue
         if new.source() != old.source() and not has_msgspec_in_pydantic(new):
-            return Pair(
-                edit, old, new, draw.choice(["before release", "before release", "after release", "never"])
-            )
+            lock = draw.choice(["before release", "before release", "after release", "never"])
+            return Pair(edit, old, new, lock, uses_skeleton=draw.random() < 0.5)
 
 
 def has_msgspec_in_pydantic(interface):

@@ -4,9 +4,11 @@
 |----------|--------------------------------------------------------------------------------|
 | safe     | Calls between the versions succeed, and every value keeps its meaning          |
 | warning  | Values may be rejected or lost, but none arrives as another value              |
+| warning  | Natively, some call succeeds, and the new version accepts every old value      |
 | any      | A stale stub works with the new version, or fails at import naming `rpcfw gen` |
 
-gRPC is only covered by these promises if there is a lock file.
+gRPC is only covered by these promises if there is a lock file, and for methods without references.
+An integer may arrive as the nearest float only if a warning says so.
 """
 
 import collections
@@ -17,11 +19,13 @@ import traceback
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+import pytest
+
 import rpcfw
 from rpcfw.grpc import Grpc
 from rpcfw.transport import default_transports
 from rpcfw_codegen import check
-from tests.codegen.evolution.meaning import Oracle, original
+from tests.codegen.evolution.meaning import Oracle, original, unboxed
 from tests.codegen.evolution.shapes import Scalar, Slot, argument_lists, cycled
 from tests.codegen.evolution.versions import Version
 
@@ -103,7 +107,7 @@ class Scenario:
             return None
 
     async def start_server(self, version, servers):
-        recorder = self.recorders[version] = version.load("recorder").Recorder()
+        recorder = self.recorders[version] = version.recorder(self.pair.uses_skeleton)
         protocols = [] if self.pair.lock == "never" else [Grpc()]
         url = f"mem://{version.folder.name}"
         with version.active():
@@ -130,11 +134,13 @@ class Scenario:
         """Call a released method with every value of its parameters and its result."""
         ours = counterpart(released, caller)
         theirs = counterpart(released, callee)
+        if "gRPC" in route and (ours.has_references() or theirs.has_references()):
+            return
         offered = released if is_stale else ours
         rows = argument_lists(stale_parameters(released, ours) if is_stale else ours.slots)
         results = theirs.result.values()
         recorder = self.recorders[callee]
-        lossy = self.outcome.verdict == "warning" and caller is not callee
+        accepted = None
         for index in range(max(len(rows), len(results))):
             arguments = caller.evaluate(f"dict({cycled(rows, index)})")
             recorder.calls = []
@@ -142,17 +148,50 @@ class Scenario:
             try:
                 replies = await invoke(stub, offered, arguments, by_position=index % 2)
             except rpcfw.RpcError:
-                if not lossy:
+                sender, receiver = (callee, caller) if recorder.calls else (caller, callee)
+                if not self.may_reject(route, sender, receiver):
                     raise
-                found = []
             else:
                 assert [name for name, _ in recorder.calls] == [theirs.name]
-                found = [*Oracle(callee, caller, lossy).values("results", [recorder.result], replies)]
+                expected = [await unboxed(recorder.result)]
+                self.record(route, self.oracle(callee, caller).values("results", expected, replies))
                 self.outcome.calls[route] += 1
+                accepted = arguments
+            sent = {name: await unboxed(value) for name, value in arguments.items()}
             for name, received in recorder.calls:
-                found += Oracle(caller, callee, lossy).slots(name, ours, arguments, theirs, received)
-            if found:
-                self.outcome.violations.setdefault(route, found[0])
+                self.record(route, self.oracle(caller, callee).slots(name, ours, sent, theirs, received))
+        if accepted is None:
+            # If the edit allows further values, each of the sampled calls may contain one.
+            has_new_values = simple_values(counterpart(released, self.new)) - simple_values(released)
+            assert has_new_values or "gRPC" in route, f"every call of {ours.name} failed"
+        elif theirs.error:
+            is_shared = ours.error and ours.error.name == theirs.error.name
+            for source in theirs.error.values():
+                recorder.result = callee.evaluate(source)
+                with pytest.raises((rpcfw.RpcError, rpcfw.ServiceError)) as raised:
+                    await invoke(stub, offered, accepted, by_position=False)
+                must_arrive = is_shared and not self.may_reject(route, callee, caller)
+                if must_arrive or caller.record_of(raised.value):
+                    self.record(
+                        route, self.oracle(callee, caller).values("error", recorder.result, raised.value)
+                    )
+
+    def oracle(self, sender, receiver):
+        lossy = self.outcome.verdict == "warning" and sender is not receiver
+        return Oracle(
+            sender, receiver, lossy, rounds=lossy and "rounds large integers" in self.outcome.report
+        )
+
+    def may_reject(self, route, sender, receiver):
+        return self.oracle(sender, receiver).lossy and (sender is self.new or "gRPC" in route)
+
+    def record(self, route, violations):
+        for text in violations:
+            self.outcome.violations.setdefault(route, text)
+
+
+def simple_values(method):
+    return {value for shape in method.walk() if not shape.parts() for value in shape.values()}
 
 
 def runtime_stub(version):
@@ -185,5 +224,5 @@ async def invoke(stub, method, arguments, by_position):
         positional.append(keywords.pop(slot.name))
     call = getattr(stub, method.name)(*positional, **keywords)
     if method.streams:
-        return [item async for item in call]
-    return [await call]
+        return [await unboxed(item) async for item in call]
+    return [await unboxed(await call)]

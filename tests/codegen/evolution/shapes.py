@@ -220,11 +220,14 @@ class Record(Shape):
 
     def definition(self):
         generic = f"Generic[{self.variable.name}], " if self.variable else ""
-        lines = [RECORD_HEADS[self.style].format(name=self.name, generic=generic)]
+        lines = [self._head().format(name=self.name, generic=generic)]
         if self.tag:
             lines.append(f"kind: Literal[{self.tag!r}] = {self.tag!r}")
         lines += [f"{slot.name}: {slot.annotation()}{self._assignment(slot)}" for slot in self.slots]
         return "\n    ".join(lines)
+
+    def _head(self):
+        return RECORD_HEADS[self.style]
 
     def _assignment(self, slot):
         options = [f"name={slot.sent_as!r}"] if slot.sent_as else []
@@ -237,6 +240,45 @@ class Record(Shape):
             library = "msgspec" if "struct" in self.style else "dataclasses"
             return f" = {library}.field({', '.join(options)})"
         return f" = {slot.default}" if slot.default else ""
+
+
+class Error(Record):
+    """A declared error."""
+
+    def _head(self):
+        return "class {name}(rpcfw.ServiceError):\n    _: dataclasses.KW_ONLY"
+
+
+@dataclass(eq=False)
+class Reference(Shape):
+    """A reference to an object whose only method returns a value. As a parameter, it is a callback."""
+
+    name: str
+    services: list[str]
+    """The declared services. The reference uses the last one."""
+    content: Shape
+
+    def parts(self):
+        return [self.content]
+
+    def annotation(self):
+        return f"rpcfw.Ref[{self.name}]"
+
+    def values(self):
+        return [f"Box({value})" for value in self.content.values()]
+
+    def defaults(self):
+        return []
+
+    def definition(self):
+        blocks = []
+        for service in self.services:
+            name = self.name if service == self.services[-1] else f"Earlier{self.name}"
+            blocks.append(
+                f"@rpcfw.service({service!r})\nclass {name}(Protocol):\n"
+                f"    async def read(self) -> {self.content.annotation()}: ..."
+            )
+        return "\n\n".join(blocks)
 
 
 def cycled(items, index):

@@ -5,13 +5,14 @@ import copy
 
 import pytest
 
+from rpcfw._core.interface.versions import comparison
 from tests.codegen.evolution.constraints import LADDERS, TIGHT, Constrained
 from tests.codegen.evolution.edits import EDITS
 from tests.codegen.evolution.generator import Generator
 from tests.codegen.evolution.interfaces import Interface, Method
 from tests.codegen.evolution.pairs import Pair, pair_of
 from tests.codegen.evolution.scenario import run_pair
-from tests.codegen.evolution.shapes import Enumeration, Scalar, Slot
+from tests.codegen.evolution.shapes import Enumeration, Scalar, Slot, Union
 from tests.seed import SEED
 
 pytestmark = pytest.mark.slow
@@ -64,3 +65,34 @@ async def test_an_insertion_does_not_shift_values_unnoticed(edit, parameter):
 async def test_a_wrong_verdict_is_detected(edit, parameter):
     outcome = await run_pair(pair_with(edit, parameter), verdict="safe")
     assert "new to old, native, runtime stub" in outcome.violations
+
+
+def generated_pair(edit):
+    return pair_of(list(EDITS).index(edit))
+
+
+@pytest.mark.parametrize(
+    "edit",
+    ["add required parameter", "remove enum member", "add required error field", "refer to another service"],
+)
+async def test_a_breaking_change_that_is_reported_as_a_warning_is_detected(edit):
+    outcome = await run_pair(generated_pair(edit), verdict="warning")
+    assert any("native, runtime stub" in route for route in outcome.violations)
+
+
+async def test_a_hidden_reordering_of_positional_fields_is_detected(monkeypatch):
+    monkeypatch.setattr(comparison, "drifts_of_positions", lambda *_: [])
+    outcome = await run_pair(generated_pair("swap positional fields"))
+    assert "arrived as" in outcome.violations["old to new, native, runtime stub"]
+
+
+async def test_adding_int_to_a_union_with_float_warns_of_rounding():
+    amount = Slot("amount", Union([Scalar("float"), Scalar("date")]))
+    old = Interface([Method("place", [amount], amount)], None)
+    new = copy.deepcopy(old)
+    new.find(Union)[0].members.append(Scalar("int"))
+    pair = Pair("add union member", old, new, lock="never")
+    outcome = await run_pair(pair)
+    assert (outcome.verdict, outcome.violations) == ("warning", {})
+    unannounced = await run_pair(pair, verdict="warning")
+    assert unannounced.violations

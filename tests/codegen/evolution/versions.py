@@ -11,7 +11,7 @@ from rpcfw_codegen import generate, generate_proto, write
 from rpcfw_codegen.dump import as_json, services_in
 from tests.codegen.evolution.shapes import Record
 
-MODULES = ("contract", "recorder", "stubs", "stubs.contract")
+MODULES = ("contract", "recorder", "stubs", "stubs.contract", "skeletons", "skeletons.contract")
 
 
 class Version:
@@ -22,7 +22,6 @@ class Version:
         self._records = {record.name: record for record in interface.find(Record)}
         folder.mkdir(exist_ok=True)
         (folder / "contract.py").write_text(interface.source())
-        (folder / "recorder.py").write_text(interface.implementation())
         # The caches of `typing` ignore the order of members, and would return the other version's unions.
         for clear in typing._cleanups:
             clear()
@@ -50,10 +49,17 @@ class Version:
         with self.active():
             return importlib.import_module(name)
 
-    def write_stubs(self):
-        """Run `rpcfw gen contract -o stubs`."""
+    def recorder(self, uses_skeleton):
+        """Return an implementation. Its skeleton is generated apart from the stubs, which may have to stay stale."""
+        (self.folder / "recorder.py").write_text(self.interface.implementation(uses_skeleton))
+        if uses_skeleton:
+            self.write_stubs("skeletons")
+        return self.load("recorder").Recorder()
+
+    def write_stubs(self, output="stubs"):
+        """Run `rpcfw gen contract -o OUTPUT`."""
         with self.active():
-            write(generate("contract", Path("stubs")))
+            write(generate("contract", Path(output)))
 
     def write_lock(self):
         """Run `rpcfw gen contract --lang proto -o protos`."""
