@@ -20,12 +20,7 @@ from rpcfw._core.interface import MethodSpec, Offload, ServiceSpec, blocking_of,
 from rpcfw._core.interface.decorated import is_blocking_generator
 from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._core.interface.guards import unguarded
-from rpcfw._core.interface.implementation.lineage import (
-    interfaces_behind,
-    is_concrete_method,
-    lineage_of,
-    member_of,
-)
+from rpcfw._core.interface.implementation.lineage import add_local_methods
 from rpcfw._core.interface.markers import Guard
 from rpcfw._server.dependencies import dependency_handler
 from rpcfw._server.executors import Executors
@@ -49,36 +44,7 @@ class Skeleton(abc.ABC):
         super().__init_subclass__(**kwargs)
         if "service" in cls.__dict__:
             cls.__rpcfw_service__ = cls.service
-            _add_local_methods(cls)
-
-
-def _add_local_methods(skeleton: Any) -> None:
-    """Let the instances of a skeleton use the methods of its interface that are not remote.
-
-    Copies in the skeleton would hide the members of mixins that follow it. `__getattr__` is only a last resort.
-    """
-    if not isinstance(skeleton.service, ServiceSpec):
-        return
-    remote = {method.attribute for method in skeleton.service.methods.values()}
-    names = {
-        name
-        for interface in interfaces_behind(skeleton)
-        for name, member in vars(interface).items()
-        if name not in remote and not name.startswith("__") and is_concrete_method(member)
-    }
-
-    def find(self: object, name: str) -> Any:
-        if find_next := getattr(super(skeleton, self), "__getattr__", None):
-            with contextlib.suppress(AttributeError):
-                return find_next(name)
-        if name in names:
-            member = member_of(lineage_of(type(self)), name)
-            if hasattr(member, "__get__"):
-                return member.__get__(self, type(self))
-        return object.__getattribute__(self, name)  # raises the original error
-
-    if names and "__getattr__" not in vars(skeleton):
-        skeleton.__getattr__ = find
+            add_local_methods(cls)
 
 
 @contextlib.contextmanager

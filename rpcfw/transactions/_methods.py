@@ -106,7 +106,7 @@ def _find(service: type, name: str, method: MethodSpec) -> str:
                 f"{' and '.join(found)} both have @{name}({method.attribute}); keep only one"
             )
         # A skeleton's subclass must implement a follow-up that its interface only declares.
-        if found and (hasattr(service, found[0]) or is_concrete_method(vars(cls)[found[0]])):
+        if found and (member_of(service.__mro__, found[0]) or is_concrete_method(vars(cls)[found[0]])):
             return found[0]
     return ""
 

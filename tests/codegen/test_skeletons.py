@@ -11,7 +11,8 @@ import pytest
 import rpcfw
 import rpcfw.blocking
 from rpcfw import transactions as tx
-from rpcfw.auth import BearerToken, Login, Principal, StaticTokens, requires
+from rpcfw._cli.serve.app_loader import load
+from rpcfw.auth import BearerToken, Login, Principal, StaticTokens, public, requires
 from rpcfw.http import Http
 from rpcfw.mcp import Mcp
 from rpcfw.middleware import only_for
@@ -65,6 +66,7 @@ USE = "async def use(self, n): return self.state"
 DENIED = "PERMISSION_DENIED"
 GUARD = "def _check(self) -> None: ...\n@rpcfw.guard(_check)"
 DENY = "def _check(self) -> None: contract.deny()"
+SUPER = "def _check(self) -> None: super()._check()"
 PROVIDER = {
     "device": "def _user(self): return 'declared'",
     "parameter": ", user: str = rpcfw.Depends(_user)",
@@ -79,6 +81,8 @@ PROCESS = {
 # Each row has the outcome of `use(0)`, and the parts of the program.
 TABLE = {
     "overridden guard": (DENIED, {"device": GUARD, "own": DENY}),
+    "guard calls super": (DENIED, {"device": GUARD.replace("...", "deny()"), "own": SUPER}),
+    "guard calls an empty super": ("initial", {"device": GUARD, "own": SUPER}),
     "nothing": ("initial", {}),
     "guard": (DENIED, {"device": "@rpcfw.guard(deny)"}),
     "role": (DENIED, {"device": "@requires('operator')"}),
@@ -284,3 +288,69 @@ async def test_step_is_compensated(project, base, own):
                 raise ZeroDivisionError
         await transactions.wait_idle()
     assert red.state == ("own" if own else "declared")
+
+
+def test_abstract_guard_must_be_implemented(project):
+    program = build(project, "skeleton", device=f"@abc.abstractmethod\n{GUARD}")
+    with pytest.raises(rpcfw.InterfaceError, match=r"is abstract; implement it as Red\._check"):
+        rpcfw.serve(program.Red())
+
+
+@pytest.mark.parametrize("safeguard", ["@requires('operator')", "@rpcfw.guard(deny)"])
+def test_new_service_must_repeat_safeguards(project, safeguard):
+    program = build(project, "skeleton", device=safeguard)
+
+    @rpcfw.service("Device")
+    class Forgetful(program.stubs.DeviceSkeleton):
+        async def use(self, n: int) -> str:
+            return "used"
+
+    @rpcfw.service("Device")
+    @requires("operator")
+    @rpcfw.guard(program.contract.deny)
+    class Careful(Forgetful): ...
+
+    with pytest.raises(rpcfw.InterfaceError, match=r"remove @rpcfw\.service from Forgetful"):
+        rpcfw.serve(Forgetful(), middleware=[login()])
+    rpcfw.serve(Careful(), middleware=[login()])
+
+
+def test_new_service_reports_a_dropped_dependency(project, caplog):
+    program = build(project, "skeleton", parameter=", _: None = rpcfw.Depends(deny)")
+
+    @rpcfw.service
+    class Forgetful(program.stubs.DeviceSkeleton):
+        async def use(self, n: int) -> str:
+            return "used"
+
+    rpcfw.serve(Forgetful())
+    assert "Forgetful overrides Device.use without" in caplog.text
+
+
+def test_failing_property_runs_once(project):
+    own = "reads = 0\n@property\ndef size(self): self.reads += 1; return self.missing"
+    red = build(project, "skeleton", members="def _help(self): return 1", own=own).Red()
+    assert not hasattr(red, "size")
+    assert red.reads == 1
+
+
+@each_base
+async def test_public_class_does_not_open_another_with_the_same_base(project, base):
+    program = build(project, base)
+    middleware = [login({program.contract.Device: requires("operator"), program.Blue: public})]
+    async with rpcfw.serve(program.Red(), program.Blue(), middleware=middleware) as server:
+        assert await outcomes(program, server, "Laser") == {DENIED}
+        assert await outcomes(program, server, "Pump") == {"initial"}
+
+
+@each_base
+def test_run_finds_two_implementations_of_a_base(project, base):
+    program = build(project, base)
+    del program.Lab, program.Common
+    assert load("program") == [program.Red, program.Blue]
+
+
+def test_class_decorators_can_read_every_member(project):
+    program = build(project, "skeleton", members="def _help(self): ...\n@property\ndef size(self): ...")
+    for cls in (program.Red, program.stubs.LaserStub):
+        assert [name for name in dir(cls) if not hasattr(cls, name)] == []

@@ -23,6 +23,7 @@ from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._cli.serve.module_server import dropped_settings, server_of, unwrapped
 from rpcfw._core.hints import is_protocol, signature_of
 from rpcfw._core.interface import spec_of, specs_of
+from rpcfw._core.interface.declare import extensions_in
 from rpcfw._core.text.module_files import is_path, make_importable, split_target
 from rpcfw._core.tree import Reference, node_of
 from rpcfw._server.lifespan import PATIENCE_S, entered, is_manager
@@ -219,7 +220,8 @@ def _served_by(module: ModuleType, where: str) -> Server | list[Any]:
 def _services_in(module: ModuleType) -> list[Any]:
     found: dict[str, Any] = {}
     for value in _service_classes(module):
-        name = spec_of(value).name
+        # Several classes may share the skeleton of a base service.
+        name = next(spec.name for spec in specs_of(value) if not extensions_in(value, spec))
         other = found.setdefault(name, value)
         if other is not value:
             raise CommandError(

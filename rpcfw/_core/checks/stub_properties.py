@@ -21,7 +21,9 @@ class _PropertyGuard:
         )
 
     def __get__(self, stub: object, owner: type | None = None) -> object:
-        if stub is None or self._name not in vars(stub):
+        if stub is None:  # class decorators read every name in `dir(cls)`
+            return self
+        if self._name not in vars(stub):
             raise AttributeError(self._message)
         return vars(stub)[self._name]
 

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import is_async, local, offload_of, specs_of
 from rpcfw._core.interface.dependencies import warn_once
-from rpcfw._core.interface.implementation.lineage import hooks_of, lineage_of
+from rpcfw._core.interface.implementation.lineage import hooks_of, lineage_of, member_of
 from rpcfw.errors import InterfaceError
 
 F = TypeVar("F", bound=Callable[[Any], object])
@@ -69,7 +69,7 @@ def run_start_hooks(service: object) -> None:
             getattr(service, name)()
         except (AttributeError, NotImplementedError, TypeError) as error:
             # A skeleton does not extend its interface, so a hook from there may lack its attributes, or `super()`.
-            if hasattr(cls, name):
+            if member_of(cls.__mro__, name):
                 raise
             warn_once(
                 f"the interface's start hook {name} failed with {error!r}; override it in {cls.__name__}"

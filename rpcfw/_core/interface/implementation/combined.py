@@ -25,17 +25,21 @@ from rpcfw._core.interface.dependencies import (
     ONLY_PROVIDES,
     Dependency,
     check_not_from_request,
+    name_of,
     report_hidden,
 )
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import report_skipped
 from rpcfw._core.interface.implementation.definitions import Definition, definitions_of, is_abstract
 from rpcfw._core.interface.implementation.equivalence import equivalence_key
-from rpcfw._core.interface.implementation.lineage import lineage_of
+from rpcfw._core.interface.implementation.lineage import LocalMethod, lineage_of, member_of
 from rpcfw._core.interface.implementation.merged_types import copied_type, merged_type
 from rpcfw._core.interface.markers import (
+    SERVICE_ATTRIBUTE,
+    Guard,
     Marker,
     check_assigned,
+    guards_in,
     is_marked,
     is_service,
     markers_of,
@@ -78,6 +82,8 @@ def _unbound_method(implementation: Any, attribute: str) -> Any:
     # An instance attribute overrides the method on the class. The instance's `__dict__` is only read if necessary,
     # because doing so slows down later attribute access.
     function = inspect.getattr_static(type(implementation), attribute, None)
+    if isinstance(function, LocalMethod):  # another service of the object has a local method of this name
+        function = member_of(type(implementation).__mro__, attribute)
     if function is not None and getattr(getattr(implementation, attribute), "__func__", None) is function:
         return function
     return inspect.getattr_static(implementation, attribute, None)
@@ -97,8 +103,7 @@ def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
     assigned = {
         name: function
         for name, function in functions.items()
-        if type(function) in (FunctionType, MethodType)
-        and function is not inspect.getattr_static(cls, name, None)
+        if type(function) in (FunctionType, MethodType) and function is not member_of(cls.__mro__, name)
     }
     implemented = _implemented(spec, cls, assigned) if assigned else implemented_class_spec(spec, cls)
     for method in implemented.methods.values():
@@ -149,6 +154,7 @@ def _implemented(spec: ServiceSpec, cls: type, assigned: dict[str, Any]) -> Serv
         _report_replaced(spec, method, values["markers"], cls)
         changes = {key: value for key, value in values.items() if value != getattr(method, key)}
         methods[name] = dataclasses.replace(method, **changes) if changes else method
+        _check_redeclared(spec, methods[name], definitions, cls)
         for each in derived:
             if each.attribute == method.attribute:
                 methods[name] = _with_safeguards(methods[name], each, is_served=spec in specs_of(cls))
@@ -160,6 +166,41 @@ def _implemented(spec: ServiceSpec, cls: type, assigned: dict[str, Any]) -> Serv
         if method is not spec.methods[name]:
             methods[name] = dataclasses.replace(method, schema=schema["methods"][name])
     return dataclasses.replace(spec, methods=methods, schema=schema)
+
+
+def _check_redeclared(
+    spec: ServiceSpec, method: MethodSpec, definitions: Sequence[Definition], cls: type
+) -> None:
+    """Report the safeguards that a method loses because `@service` decorates a subclass of a skeleton."""
+    bases = spec.interface.__mro__
+    specs: list[ServiceSpec] = [
+        vars(base)[SERVICE_ATTRIBUTE] for base in bases if SERVICE_ATTRIBUTE in vars(base)
+    ]
+    for interface in (each.interface for each in specs if each.interface not in cls.__mro__ + bases):
+        declared = next(definitions_of(method.attribute, interface, interface), None)
+        if declared is None:
+            continue
+        for marker in _lost_safeguards(markers_of(method.attribute, interface), method.markers):
+            if not _is_replaced(marker, method):
+                raise InterfaceError(
+                    f"{method.path} lacks {marker!r} of {declared.where}, because it belongs to a new service; "
+                    f"remove @rpcfw.service from {spec.interface.__name__}, or repeat the decorator"
+                )
+        scheduled = _ScheduledDependencies(method, definitions, cls)
+        for name, dependency in declared.dependencies(method).items():
+            if not scheduled.has_parameter(name) and not scheduled.find_same(name, dependency):
+                _report_dropped(cls, declared.where, dependency)
+
+
+def _is_replaced(marker: Marker, method: MethodSpec) -> bool:
+    """Return whether a method has a marker of the same type or, for a guard, providers of the same names."""
+    if not isinstance(marker, Guard):
+        return method.marker(type(marker)) is not None
+
+    def names(markers: Sequence[Marker]) -> set[str]:
+        return {name_of(each.provider).rpartition(".")[2] for each in guards_in(markers)}
+
+    return names([marker]) <= names(method.markers)
 
 
 def _with_safeguards(base: MethodSpec, derived: MethodSpec, *, is_served: bool) -> MethodSpec:

@@ -20,6 +20,7 @@ from rpcfw._core.hints import (
 )
 from rpcfw._core.hints.scope import Scope
 from rpcfw._core.interface.dependencies import Dependency, dependencies_of
+from rpcfw._core.interface.implementation.lineage import LocalMethod
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, layers_of
 from rpcfw._core.interface.spec import MethodSpec
 from rpcfw._core.text.logs import get_logger
@@ -122,7 +123,9 @@ def definitions_of(
     """
     declared = inspect.getattr_static(interface, attribute, None)
     owners = [
-        cls for cls in dict.fromkeys((*implementation.__mro__, *interface.__mro__)) if attribute in vars(cls)
+        cls
+        for cls in dict.fromkeys((*implementation.__mro__, *interface.__mro__))
+        if attribute in vars(cls) and not isinstance(vars(cls)[attribute], LocalMethod)
     ]
     found = [(cls, layers_of(cls, attribute) or (vars(cls)[attribute],)) for cls in owners]
     if assigned is not None:

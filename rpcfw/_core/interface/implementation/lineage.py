@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -10,6 +11,41 @@ from rpcfw._core.checks.function_bodies import is_empty
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.spec import ServiceSpec
+
+
+class LocalMethod:
+    """Gives a skeleton a method of its interface that is not remote.
+
+    A copy of the method would hide the members of mixins that follow the skeleton, and `__getattr__` would slow down
+    the access to every attribute.
+    """
+
+    def __init__(self, skeleton: type[Any], name: str) -> None:
+        self._skeleton = skeleton
+        self._name = name
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        classes = owner.__mro__
+        later = classes[classes.index(self._skeleton) + 1 :]
+        # A class that delegates with `__getattr__` may get a member of this name from another object.
+        delegate = member_of(classes, "__getattr__")
+        if delegate and instance is not None and member_of(classes, self._name) is None:
+            with contextlib.suppress(AttributeError):
+                return delegate(instance, self._name)
+        member = member_of([*later, *interfaces_behind(owner)], self._name)
+        return member.__get__(instance, owner) if hasattr(type(member), "__get__") else member
+
+
+def add_local_methods(skeleton: type) -> None:
+    """Let a skeleton use the methods of its interface that are neither remote nor abstract."""
+    spec = vars(skeleton)[SERVICE_ATTRIBUTE]
+    if not isinstance(spec, ServiceSpec):
+        return
+    taken = {*dir(skeleton), *(method.attribute for method in spec.methods.values())}
+    for interface in interfaces_behind(skeleton):
+        for name, member in vars(interface).items():
+            if name not in taken and not name.startswith("__") and _is_inheritable_method(member):
+                setattr(skeleton, name, LocalMethod(skeleton, name))
 
 
 def interfaces_behind(cls: type) -> list[type]:
@@ -29,13 +65,18 @@ def lineage_of(cls: type) -> list[type]:
 
 def member_of(classes: Iterable[type], name: str) -> Any:
     """Return a member from the first class that defines it, or None."""
-    return next((vars(cls)[name] for cls in classes if name in vars(cls)), None)
+    members = (vars(cls)[name] for cls in classes if name in vars(cls))
+    return next((each for each in members if not isinstance(each, LocalMethod)), None)
 
 
 def is_concrete_method(member: Any) -> bool:
     """Return whether a member of a class is a method that has a body and is not abstract."""
+    return _is_inheritable_method(member) and not is_empty(member)
+
+
+def _is_inheritable_method(member: Any) -> bool:
     binds = isinstance(member, classmethod) or (callable(member) and hasattr(type(member), "__get__"))
-    return binds and not getattr(member, "__isabstractmethod__", False) and not is_empty(member)
+    return binds and not getattr(member, "__isabstractmethod__", False)
 
 
 def hooks_of(cls: type, classes: Iterable[type], is_hook: Callable[[object], object]) -> list[str]:
