@@ -96,3 +96,10 @@ async def test_adding_int_to_a_union_with_float_warns_of_rounding():
     assert (outcome.verdict, outcome.violations) == ("warning", {})
     unannounced = await run_pair(pair, verdict="warning")
     assert unannounced.violations
+
+
+async def test_a_tag_that_the_other_version_rejects_is_breaking():
+    pair = pair_of(893)
+    assert "forbid_unknown_fields" in str(pair), "the generator has changed; choose another seed"
+    outcome = await run_pair(pair)
+    assert (outcome.verdict, outcome.violations) == ("breaking", {})

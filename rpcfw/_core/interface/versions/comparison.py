@@ -345,7 +345,7 @@ class Comparison:
             effects = _expecting(new["layout"], old["layout"]), _expecting(old["layout"], new["layout"])
             found.add(Drift(path, "layout changed", f"{text}; make a new class", *effects))
             return found
-        found.add(_tags(old, new))
+        found.add(_tags(old, new) or (_unknown_tag(old, new) if self.full_contract else None))
         owner = Owner(path, "field", old_is_closed=self._is_closed(old), new_is_closed=self._is_closed(new))
         if old["layout"] == "map":
             self._members(by_name(old["fields"], new["fields"]), owner, found)
@@ -445,6 +445,24 @@ def _tags(old: Schema, new: Schema) -> Drift | None:
     template = "{{reader}} expects the tag {}, and {{writer}} sends {}"
     effects = Effect(Fit.NONE, template.format(now, was)), Effect(Fit.NONE, template.format(was, now))
     return Drift(new["name"], "tag changed", text, *effects)
+
+
+def _unknown_tag(old: Schema, new: Schema) -> Drift | None:
+    """Return the difference if one version of a class sends a tag that the other rejects as an unknown field."""
+    effects = _tag_effect(old, new), _tag_effect(new, old)
+    if all(effect.fit is Fit.ALL for effect in effects):
+        return None
+    text = "one version sends a tag that the other rejects as an unknown field; keep the tag"
+    return Drift(new["name"], "tag changed", text, *effects)
+
+
+def _tag_effect(writer: Schema, reader: Schema) -> Effect:
+    known = {field["name"] for field in reader["fields"]}
+    if tag := reader.get("tag"):
+        known.add(tag["field"])
+    if reader.get("closed") and (tag := writer.get("tag")) and tag["field"] not in known:
+        return Effect(Fit.NONE, "{reader} rejects the tag that {writer} sends")
+    return Effect()
 
 
 def _members_of(schema: Schema, discriminator: str | None, definitions: Definitions) -> _Members:
