@@ -7,7 +7,9 @@ This does not implement `Transport`, which is for streams: a datagram link has n
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
+import socket
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -54,7 +56,7 @@ class DatagramTransport:
             transport, _ = await loop.create_datagram_endpoint(
                 receiver, remote_addr=(endpoint.host, endpoint.port)
             )
-        close_on_fork(transport.get_extra_info("socket"), loop)
+        _configure(transport.get_extra_info("socket"), loop)
         return DatagramLink(endpoint, transport)
 
     async def listen(self, endpoint: Endpoint, receiver: DatagramReceiverFactory) -> DatagramListener:
@@ -71,7 +73,7 @@ class DatagramTransport:
         except (OSError, UnicodeError) as error:
             wrapped = error.__cause__  # uvloop wraps the system's error in one without an errno
             raise unlistenable(endpoint, wrapped if isinstance(wrapped, OSError) else error) from error
-        close_on_fork(transport.get_extra_info("socket"), loop)
+        _configure(transport.get_extra_info("socket"), loop)
         port = transport.get_extra_info("sockname")[1]
         return DatagramListener(dataclasses.replace(endpoint, port=port), transport)
 
@@ -131,6 +133,17 @@ class DatagramListener(_Socket):
         """
         _check_size(data, self.endpoint)
         self._transport.sendto(data, address)
+
+
+def _configure(sock: socket.socket | None, loop: asyncio.AbstractEventLoop) -> None:
+    """Close a new socket in forked processes, and allow it to send the largest datagram."""
+    if sock is None:  # a simulated network
+        return
+    close_on_fork(sock, loop)
+    # macOS rejects a datagram that exceeds the send buffer, which has 9,216 bytes by default.
+    with contextlib.suppress(OSError):  # smaller datagrams still work
+        if sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < MAX_DATAGRAM_BYTES:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MAX_DATAGRAM_BYTES)
 
 
 def _check_size(data: bytes | bytearray | memoryview, endpoint: Endpoint) -> None:

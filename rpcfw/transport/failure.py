@@ -59,6 +59,7 @@ _WINDOWS_REASONS = {
 """On Windows, `os.strerror` does not describe socket errors."""
 _NAME_CHECK = "check the spelling of the host name and this host's resolver"
 _DEFAULT_CHECK = "check the address and that the server is running"
+_AIRPLAY_PORT = 7000
 _HOSTNAME_MISMATCH, _IP_MISMATCH = 62, 64  # X509_V_ERR_* of OpenSSL
 _EXPIRED, _NOT_YET_VALID = 10, 9
 
@@ -105,6 +106,8 @@ def unlistenable(endpoint: Endpoint, error: OSError | UnicodeError, check: str |
     number = None if isinstance(error, (socket.gaierror, UnicodeError)) else error.errno
     if check is None:
         check = _NAME_CHECK if number is None else _LISTEN_CHECKS.get(number, "check the address")
+    if sys.platform == "darwin" and number == errno.EADDRINUSE and endpoint.port == _AIRPLAY_PORT:
+        check += "; on macOS, AirPlay Receiver uses this port unless you turn it off in System Settings"
     message = f"cannot listen on {endpoint.address}: {_reason(error)}; {check}"
     return OSError(message) if number is None else OSError(number, message)
 

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import errno
 import socket
+import sys
 
 from rpcfw._cli.output import CommandError, Exit
 from rpcfw._core.endpoint import Endpoint
@@ -16,7 +17,8 @@ from rpcfw.transport.tcp import CAN_SHARE_PORTS, addresses_to_listen_at, tcp_soc
 def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
     """Bind a port without listening, so that it stays reserved across worker restarts.
 
-    Windows cannot share a port, so there the port is only selected and checked.
+    On systems other than Linux, the port is only selected and checked. Windows cannot share a port. macOS gives
+    connections to the oldest wildcard socket of a port, and drops them if that socket is not listening.
 
     Returns:
         The endpoint with its actual port number.
@@ -50,7 +52,7 @@ def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
                     continue  # "localhost" resolves to ::1 even on hosts without IPv6
                 raise
             port = holder.getsockname()[1]
-            if not CAN_SHARE_PORTS:
+            if sys.platform != "linux":
                 holder.close()
     except OSError as error:
         raise unlistenable(endpoint, error) from error
