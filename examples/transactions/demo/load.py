@@ -28,14 +28,14 @@ class Pace:
         p50_ms: median latency, or None if fewer than two orders succeeded.
         p99_ms: 99th percentile latency.
         failed: number of failed orders.
-        processor_ms: CPU time per order, summed over all servers and the customer.
+        processor_ms: CPU time per order, summed over all servers and the customer, or None if it is unavailable.
     """
 
     per_s: float
     p50_ms: float | None
     p99_ms: float | None
     failed: int
-    processor_ms: float
+    processor_ms: float | None
 
 
 async def measure(running: ShopProcesses, scheme: str, seconds: float, *, is_contended: bool) -> Pace:
@@ -61,12 +61,22 @@ async def measure(running: ShopProcesses, scheme: str, seconds: float, *, is_con
         # The first order can outlast the whole measurement. In AT, it makes each server import the SQL parser.
         await order(shop, running.told, "ada", "tea", 1)
         orders = len(running.told.bought)
-        used_s = running.processor_s() + process_time()
+        before_s = _processor_s(running)
         begins = loop.time() + WARM_UP_S
         ends = begins + seconds
         for number in range(min(CUSTOMERS, STRANGERS)):
             customers.create_task(buy(shop, number, begins, ends))
-    used_s, orders = running.processor_s() + process_time() - used_s, len(running.told.bought) - orders
+    after_s = _processor_s(running)
+    orders = len(running.told.bought) - orders
+    processor_ms = None
+    if before_s is not None and after_s is not None:
+        processor_ms = 1000 * (after_s - before_s) / max(1, orders)
     cuts = quantiles(took, n=100) if len(took) > 1 else []
     p50_ms, p99_ms = (1000 * cuts[at] if cuts else None for at in (49, 98))
-    return Pace(len(took) / seconds, p50_ms, p99_ms, failed, 1000 * used_s / max(1, orders))
+    return Pace(len(took) / seconds, p50_ms, p99_ms, failed, processor_ms)
+
+
+def _processor_s(running: ShopProcesses) -> float | None:
+    """Return the CPU time of the servers and this process, or None if it is unavailable."""
+    servers_s = running.processor_s()
+    return None if servers_s is None else servers_s + process_time()

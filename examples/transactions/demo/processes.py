@@ -180,11 +180,15 @@ class ShopProcesses:
     async def _orders(self) -> set[str]:
         return {number for (number,) in await self.read("orders", "SELECT number FROM orders")}
 
-    def processor_s(self) -> float:
-        """Return the total CPU time used by all servers."""
+    def processor_s(self) -> float | None:
+        """Return the total CPU time used by all servers, or None on a system without /proc, such as macOS."""
         ticks = 0
         for server in self.servers.values():
-            fields = Path(f"/proc/{server.pid}/stat").read_text().rpartition(")")[2].split()
+            try:
+                status = Path(f"/proc/{server.pid}/stat").read_text()
+            except FileNotFoundError:
+                return None
+            fields = status.rpartition(")")[2].split()
             ticks += int(fields[11]) + int(fields[12])
         return ticks / os.sysconf("SC_CLK_TCK")
 

@@ -25,7 +25,7 @@ _COLUMNS = {
     "p99 ms": "99th percentile order latency",
     "apart /s": "orders per second with independent customers",
     "same /s": "orders per second when all customers use one product and one account",
-    "cpu ms": "CPU time per order, for all servers and the customer",
+    "cpu ms": "CPU time per order, for all servers and the customer (Linux only)",
     "lines": "lines of application code for the scheme",
 }
 """The columns of the comparison and their descriptions."""

@@ -19,7 +19,7 @@ import rpcfw
 from examples.transactions.demo import __main__ as demo
 from examples.transactions.demo import load
 from examples.transactions.demo.figures import overhead, user_lines
-from examples.transactions.demo.processes import commits
+from examples.transactions.demo.processes import ShopProcesses, commits
 from examples.transactions.demo.recorder import LOOKS, ProcessRecorder, RecordedEvent, SeenDatabase
 from examples.transactions.shop import half_messages, legacy_tcc, tcc, two_phase
 from examples.transactions.shop.customers import Told
@@ -101,6 +101,21 @@ def test_a_recorded_process_exits_at_the_requested_point(monkeypatch: pytest.Mon
 
 def test_the_lines_of_a_shop_are_those_of_its_code() -> None:
     assert 20 < user_lines(two_phase) < user_lines(tcc) < user_lines(half_messages)
+
+
+def test_orders_are_measured_without_proc(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def order(*_: object) -> str:
+        await asyncio.sleep(0.25)
+        return "bought"
+
+    async def measure(_: Simulation) -> None:
+        shop: Any = SimpleNamespace(urls=URLS, told=Told(), servers={"stock": SimpleNamespace(pid="absent")})
+        shop.processor_s = lambda: ShopProcesses.processor_s(shop)
+        pace = await load.measure(shop, "saga", 1.0, is_contended=False)
+        assert (pace.per_s, pace.processor_ms) == (4 * load.CUSTOMERS, None)
+
+    monkeypatch.setattr(load, "order", order)
+    simulate(measure)
 
 
 def test_a_slow_first_order_is_not_measured(monkeypatch: pytest.MonkeyPatch) -> None:
