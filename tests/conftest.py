@@ -13,6 +13,7 @@ import gc
 import os
 import signal
 import sys
+import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
@@ -22,7 +23,7 @@ import pytest
 import pytest_asyncio
 
 from tests.logged_warnings.check import checking_warnings
-from tests.platforms import LOOPS, WINDOWS, alarm
+from tests.platforms import LINUX, LOOPS, WINDOWS, alarm
 from tests.seed import SEED
 
 TESTS = Path(__file__).parent
@@ -38,6 +39,8 @@ GRACE_S = 30.0
 """Extra time before a hung test aborts the whole run. An exception cannot interrupt C code that hangs."""
 YOUNG_COLLECTIONS = 150
 """After this many young collections, all garbage is collected before the next test."""
+MAX_TEMP_ROOT_BYTES = 20
+"""`tmp_path` and a socket's name add about 80 bytes to the temporary folder, and macOS allows 103 in total."""
 TURNS_TO_SETTLE = 10
 """Turns of the loop that cancelled tasks and collected generators get to finish in."""
 
@@ -60,7 +63,10 @@ def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> M
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Duplicate stderr, so that the stack dump of a hung run bypasses output capturing."""
+    """Keep `tmp_path` short enough for Unix sockets, and prepare stderr and SIGINT."""
+    if not WINDOWS and len(os.path.realpath(tempfile.gettempdirb())) > MAX_TEMP_ROOT_BYTES:
+        os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
+    # The stack dump of a hung run must bypass output capturing.
     config.stash[real_stderr] = os.dup(2)
     if (
         signal.getsignal(signal.SIGINT) is signal.SIG_IGN
@@ -106,8 +112,13 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """On Windows, deselect the tests that need POSIX."""
-    if WINDOWS and (deselected := {item for item in items if item.get_closest_marker("posix")}):
+    """Deselect the tests that need another operating system."""
+    deselected: set[pytest.Item] = set()
+    if WINDOWS:
+        deselected.update(item for item in items if item.get_closest_marker("posix"))
+    if not LINUX:
+        deselected.update(item for item in items if item.get_closest_marker("linux"))
+    if deselected:
         config.hook.pytest_deselected(items=[*deselected])
         items[:] = [item for item in items if item not in deselected]
 

@@ -1,13 +1,16 @@
-"""The differences between POSIX and Windows that tests need to know. See also the marker `posix`."""
+"""The differences between operating systems that tests need to know. See also the markers `posix` and `linux`."""
 
 import asyncio
 import contextlib
+import os
 import signal
 import sys
 import threading
 import time
 
 WINDOWS = sys.platform == "win32"
+LINUX = sys.platform == "linux" and os.path.isdir("/proc/self")
+"""Whether the features of Linux are available, including /proc."""
 TICK_S = time.get_clock_info("monotonic").resolution
 """The event loop runs a timer up to this much too early: 16 ms on Windows before Python 3.13."""
 LOOPS = {"asyncio": asyncio.new_event_loop}

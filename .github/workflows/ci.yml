@@ -38,7 +38,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: make test ARGS='tests/core tests/client tests/server tests/protocols'
+      - run: make test
       - run: make demo
 
   windows:

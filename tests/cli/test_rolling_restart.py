@@ -185,6 +185,7 @@ async def test_a_closing_terminal_is_not_a_restart_request(
     assert effects == effect
 
 
+@pytest.mark.linux("SO_ATTACH_REUSEPORT_CBPF")
 def test_steering_queues_new_connections_on_the_replacement():
     with (
         socket.create_server(("127.0.0.1", 0), reuse_port=True) as old,

@@ -90,6 +90,7 @@ def signal_all(running: Running, number: signal.Signals) -> None:
     ("method", "workers", "times"),
     [("wait", (), 2), ("wait", WORKERS, 1), ("wait", WORKERS, 2), ("compute", WORKERS, 2)],
 )
+@pytest.mark.linux("/proc")
 async def test_a_stop_that_signals_every_process_lets_calls_end(
     start: Start, fifo: Path, method: str, workers: tuple[str, ...], times: int
 ) -> None:
@@ -105,6 +106,7 @@ async def test_a_stop_that_signals_every_process_lets_calls_end(
 
 
 @pytest.mark.slow
+@pytest.mark.linux("/proc")
 async def test_ctrl_c_reaches_the_processes_of_handlers_and_lets_their_calls_end(
     start: Start, fifo: Path
 ) -> None:
@@ -144,6 +146,7 @@ async def test_a_worker_that_is_stopped_individually_is_replaced(start: Start, f
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("workers", [(), WORKERS])
+@pytest.mark.linux("/proc")
 def test_a_signal_during_the_import_ends_the_process(
     start: Start, fifo: Path, number: signal.Signals, workers: tuple[str, ...]
 ) -> None:

@@ -89,6 +89,7 @@ def test_the_process_is_alive_but_not_ready_while_its_lifespan_blocks(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [("--workers", "2"), ("--reload",)])
+@pytest.mark.linux("abstract Unix sockets")
 def test_only_the_supervisor_notifies_systemd(
     start: Start, manager: socket.socket, options: tuple[str, ...]
 ) -> None:

@@ -30,6 +30,7 @@ async def test_a_program_that_cannot_start_is_reported_with_its_last_output(tmp_
 
 
 @pytest.mark.slow
+@pytest.mark.linux("/proc")
 async def test_the_tour_succeeds_and_sigterm_ends_all_processes():
     shop = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "examples.shop", "--stay"),

@@ -17,7 +17,7 @@ from tests.protocols.amplifiers import (
     carries,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.linux("/proc, and enforced memory limits")]
 
 
 def explanation(protocol, native):

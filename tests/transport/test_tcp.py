@@ -54,6 +54,7 @@ async def test_small_writes_are_not_held_back(meet: Meet) -> None:
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 0.01])
+@pytest.mark.linux("127.0.0.2, and a backlog of 0")
 async def test_a_dead_address_of_a_host_holds_up_no_link(
     full: Endpoint, monkeypatch: pytest.MonkeyPatch, delay_s: float
 ) -> None:
@@ -213,6 +214,7 @@ async def test_processes_may_share_a_port_when_both_ask_for_it(meet: Meet) -> No
         await TcpTransport().listen(endpoint, Recorder)
 
 
+@pytest.mark.linux("a backlog of 0")
 async def test_an_unanswered_connect_times_out(full: Endpoint) -> None:
     client = Recorder()
     with pytest.raises(RpcError, match=r"timed out after 0\.02 s; check the address, and that no firewall"):
@@ -220,6 +222,7 @@ async def test_an_unanswered_connect_times_out(full: Endpoint) -> None:
     assert client.link is None
 
 
+@pytest.mark.linux("a backlog of 0")
 async def test_a_pending_connect_can_be_cancelled(full: Endpoint) -> None:
     client = Recorder()
     connecting = asyncio.create_task(TcpTransport().connect(full, lambda: client))
@@ -232,6 +235,7 @@ async def test_a_pending_connect_can_be_cancelled(full: Endpoint) -> None:
     assert client.link is None
 
 
+@pytest.mark.linux("a backlog of 0")
 async def test_a_timeout_around_a_connect_stays_the_callers_own(full: Endpoint) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.01):

@@ -129,6 +129,7 @@ async def test_connecting_to_no_file_or_to_a_stale_one_says_which(path: Path) ->
         await UnixTransport().connect(endpoint, Recorder)
 
 
+@pytest.mark.linux("EAGAIN for a full backlog")
 async def test_a_server_that_accepts_too_slowly_is_an_error_and_not_a_dead_link(path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as listening, socket.socket(socket.AF_UNIX) as waiting:
         listening.bind(str(path))
