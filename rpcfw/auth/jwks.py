@@ -10,6 +10,7 @@ import ssl
 from typing import Any, Final
 
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.pem_files import client_context
 from rpcfw.errors import Code, RpcError
 
 try:
@@ -55,7 +56,7 @@ class KeyDownload:
         self._url = self._checked(URL(url))
         self._issuer = url if is_issuer else ""
         try:
-            self._tls = ca if isinstance(ca, ssl.SSLContext) else ssl.create_default_context(cafile=ca)
+            self._tls = ca if isinstance(ca, ssl.SSLContext) else client_context(ca)
         except OSError as error:
             raise ValueError(f"ca must be a file with PEM certificates, got {ca!r}: {error}") from None
         if not self._tls.check_hostname:

@@ -22,6 +22,7 @@ from rpcfw.registry.remote import StoreUnavailable, bytes_of, end_all, store_bac
 
 log = get_logger("rpcfw.registry")
 
+_MAX_LOGGED_REASONS = 10
 RENEWALS_PER_LEASE = 3
 LEAVING_S = 1.0
 """The deregistration timeout in seconds. After the timeout, the entry is removed in the background or expires."""
@@ -97,6 +98,8 @@ class LeaseKeeper:
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
         self._problem = ""
+        self._reasons: set[str] = set()
+        """The error messages that have been logged during the current outage."""
         self._renew_at = 0.0
         self._renewal_requested = False
         self._closed = False
@@ -261,5 +264,12 @@ class LeaseKeeper:
             self._wake_exiting_blocks(key)
 
     def _set_problem(self, problem: str) -> None:
+        if not problem:
+            self._reasons.clear()
+        elif problem not in self._reasons and len(self._reasons) < _MAX_LOGGED_REASONS:
+            # `report` only logs the start of an outage. A store that comes back may then reject the credentials.
+            if self._reasons and self._open_blocks:
+                log.warning("registrations still cannot be stored or renewed: %s", problem)
+            self._reasons.add(problem)
         self._problem = problem
         self._report(problem)

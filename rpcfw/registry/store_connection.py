@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Iterator, Mapping
 
 from rpcfw._core.endpoint import without_password
-from rpcfw._core.text.pem_files import for_openssl
+from rpcfw._core.text.pem_files import client_context, for_openssl
 
 TLS_OPTIONS = ("ca", "cert", "key")
 _NAME_MISMATCH_CODES = frozenset({62, 64})
@@ -23,8 +23,8 @@ def tls_context(url: str, options: Mapping[str, str]) -> ssl.SSLContext:
     ca, cert, key = (options.get(name) for name in TLS_OPTIONS)
     if key and not cert:
         raise ValueError(f"{without_password(url)!r}: the key option requires a certificate; add cert=FILE")
-    with _naming_files(url, f"ca={ca}"), for_openssl(ca or "") as roots:
-        context = ssl.create_default_context(cafile=roots or None)
+    with _naming_files(url, f"ca={ca}"):
+        context = client_context(ca)
     if cert:
         files = f"cert={cert}" + (f" with key={key}" if key else "")
         with _naming_files(url, files), for_openssl(cert) as chain, for_openssl(key or cert) as private:

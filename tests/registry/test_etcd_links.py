@@ -14,7 +14,9 @@ import trustme
 from examples.ports import free_port
 from rpcfw.errors import RpcError
 from rpcfw.registry import Registration, Registry, open_registry
+from rpcfw.registry.etcd.errors import EtcdRefusal, refusal
 from rpcfw.registry.etcd.gateway import EtcdGateway, EtcdLogin, TxnResponse
+from rpcfw.registry.etcd.lease import EtcdLeaseStore
 from rpcfw.testing._registry.places import ORDERS, registration
 from tests.registry.servers import Etcd, EtcdOfFile, owned
 from tests.transport.closing_server import hanging_up
@@ -53,9 +55,10 @@ async def tell(root: EtcdGateway, *requests: tuple[str, dict[str, Any]]) -> None
 
 
 @pytest.fixture
-async def guarded() -> AsyncIterator[Etcd]:
+async def guarded(request: pytest.FixtureRequest) -> AsyncIterator[Etcd]:
     """Run an etcd where ada has the permissions for a registry, and bob and all others have none."""
-    with owned(Etcd()) as etcd:
+    with owned(Etcd(*getattr(request, "param", ()))) as etcd:
+        (etcd.folder / "jwt.key").write_text("k" * 32)
         await etcd.start()
         async with administrator(etcd) as root:
             await tell(
@@ -70,6 +73,50 @@ async def guarded() -> AsyncIterator[Etcd]:
                 ("enable", {}),
             )
         yield etcd
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b'{"error": "invalid auth token", "code": 16, "message": "invalid auth token"}',
+        b'{"error": {"grpc_code": 16, "http_code": 401, "message": "invalid auth token"}}',
+        b'{"error": {"code": 16, "message": "invalid auth token"}}',
+    ],
+)
+def test_a_rejected_token_is_recognized_in_every_error_format(body: bytes) -> None:
+    error = refusal("http://127.0.0.1:2379", 401, body)
+    assert isinstance(error, EtcdRefusal)
+    assert error.needs_new_token
+    assert "invalid auth token" in str(error)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    "guarded", [("--auth-token", "jwt,priv-key=jwt.key,sign-method=HS256,ttl=3s")], indirect=True, ids=["jwt"]
+)
+@pytest.mark.parametrize("cause", ["expiry", "restart"])
+async def test_a_lease_is_renewed_after_its_token_becomes_invalid(guarded: Etcd, cause: str) -> None:
+    """etcd checks the token of a renewal since 3.4.42, 3.5.28 and 3.6.9."""
+    url = f"http://127.0.0.1:{guarded.port}"
+    gateway = EtcdGateway([url], timeout_s=PATIENCE_S, login=EtcdLogin("ada", "se:cr@t"))
+    try:
+        store = EtcdLeaseStore(gateway, "rpcfw", lease_s=600)
+        await store.put(registration())
+        token = await gateway._token(url)
+        if cause == "restart":
+            guarded.kill()
+            (guarded.folder / "jwt.key").write_text("n" * 32)
+            await guarded.start()
+        # Wait without replacing the token, so that the renewal is the first request to need a new one.
+        with contextlib.suppress(EtcdRefusal):
+            async with asyncio.timeout(PATIENCE_S):
+                while True:
+                    await gateway._ask(url, "kv/range", ALL_OF_RPCFW, TxnResponse, token)
+                    await asyncio.sleep(0.1)
+        assert await store.renew([registration()]) == []
+        assert await gateway._token(url) != token
+    finally:
+        await gateway.close()
 
 
 @pytest.mark.integration

@@ -226,3 +226,17 @@ def test_pauses_double_to_two_seconds_with_jitter() -> None:
         assert most / 2 <= backoff.next_s() <= most
     backoff.reset()
     assert backoff.next_s() <= 0.05
+
+
+async def test_a_new_reason_during_an_outage_is_logged_once(
+    keeper: LeaseKeeper, store: Script, virtual_clock: VirtualClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with keeper.register(entry()):
+        for outage in (1, 2):
+            for reason in ("connection refused", "permission denied") * 2:
+                store.failure = StoreUnavailable(reason)
+                await asyncio.sleep(60)
+            store.failure = None
+            await asyncio.sleep(60)
+            assert caplog.text.count("permission denied") == outage
+    await keeper.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import socket
@@ -21,6 +22,7 @@ from rpcfw.registry import lease_keeper, open_registry
 from rpcfw.testing import registry_contract
 from rpcfw.testing._registry.expectations import enter, opened, soon, watching
 from rpcfw.testing._registry.places import ORDERS, registration
+from tests.registry import servers
 from tests.registry.servers import Dying, ServerPlace, ZooKeeper, owned
 
 
@@ -331,3 +333,29 @@ async def test_a_protected_service_does_not_hide_the_others(patient_place, admin
         admin.create(f"{chroot}/rpcfw/bank.Ledger", acl=[make_digest_acl("a", "b", all=True)])
         assert await registry.services() == await registry.services() == {ORDERS}
     assert caplog.text.count("not listing the service 'bank.Ledger'") == 1
+
+
+async def test_a_silent_connection_is_replaced_despite_frequent_requests(zookeeper, chroot, monkeypatch):
+    silent = set()
+    writers = set()
+
+    async def forward(reader, writer):
+        writers.add(writer)
+        while data := await reader.read(65536):
+            if writer not in silent:
+                writer.write(data)
+        if writer not in silent:
+            raise ConnectionResetError
+
+    async def until_answered(registry):
+        async with asyncio.timeout(Place.patience_s):
+            while True:
+                with contextlib.suppress(RpcError):
+                    return await registry.services()
+                await asyncio.sleep(0.05)
+
+    monkeypatch.setattr(servers, "_pass", forward)
+    async with place_of(zookeeper, chroot, lease_s=4, timeout_s=0.6) as place, opened(place) as registry:
+        await until_answered(registry)
+        silent.update(writers)
+        assert await until_answered(registry) == frozenset()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 import os
+import ssl
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -44,3 +45,12 @@ def for_openssl(path: Path | str) -> Iterator[str]:
             copy = Path(folder, "decoded.pem")
             copy.write_bytes(decoded)
             yield str(copy)
+
+
+def client_context(ca: str | os.PathLike[str] | None = None) -> ssl.SSLContext:
+    """Return an SSL context for a client that trusts the certificates in a PEM file, or the system's by default."""
+    with for_openssl(os.fspath(ca or "")) as roots:
+        context = ssl.create_default_context(cafile=roots or None)
+    # Python 3.13 sets this flag. It rejects private CAs that tls:// accepts, such as those without `keyUsage`.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context

@@ -140,7 +140,7 @@ class Finder:
             return Found(endpoints, 0.0, str(failures[0]))
         ttl_s = min([answer.ttl_s or 0.0, *(host.ttl_s for host in self._hosts.values())])
         missing = [name for name, host in self._hosts.items() if not host.exists]
-        return Found(endpoints, ttl_s, _missing(missing[0]) if missing else "")
+        return Found(endpoints, ttl_s, _missing(missing[0].removesuffix(".")) if missing else "")
 
     async def _update_hosts(self, names: Sequence[str]) -> list[LookupFailed]:
         """Resolve the hosts into `_hosts`, and return the failures. Raises `LookupFailed` if all lookups fail."""

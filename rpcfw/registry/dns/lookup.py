@@ -5,12 +5,15 @@ This is the only module that uses dnspython, and it does not expose any of that 
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import dataclasses
 from collections.abc import Iterable, Mapping
 from types import ModuleType
 from typing import Any, Protocol
 
 MISSING = "the DNS registry requires dnspython; install it with: pip install 'rpcfw[dns]'"
+_OTHER_FAMILY = {"A": "AAAA", "AAAA": "A"}
 
 
 class LookupFailed(Exception):
@@ -85,8 +88,9 @@ class DnsResolver:
     async def targets(self, name: str) -> DnsAnswer:
         """Return the SRV records of a name, or raise `LookupFailed`."""
         answer = await self._ask(name, "SRV")
+        # Targets are absolute names. Their final dot exempts them from the search list.
         targets = {
-            SrvRecord(record.priority, record.weight, record.target.to_text(omit_final_dot=True), record.port)
+            SrvRecord(record.priority, record.weight, record.target.to_text(), record.port)
             for record in answer.records
             if record.target.to_text() != "." and record.port  # "." means that the service is not offered
         }
@@ -98,9 +102,7 @@ class DnsResolver:
         try:
             if self._resolver is None:
                 self._resolver = self._configured()
-            answer = await self._resolver.resolve(
-                name, kind, lifetime=self._timeout_s, search=not self._nameserver
-            )
+            answer = await self._search(self._resolver, name, kind)
         except dns.resolver.NXDOMAIN:
             return DnsAnswer((), exists=False)
         except dns.resolver.NoAnswer:
@@ -108,12 +110,12 @@ class DnsResolver:
         except (dns.exception.DNSException, OSError, ValueError) as error:
             self._resolver = None  # reload the system configuration, in case the name servers have changed
             raise LookupFailed(
-                f"failed to look up {kind} records for {name}: {error or type(error).__name__}"
+                f"failed to look up {kind} records for {name.removesuffix('.')}: {error or type(error).__name__}"
             ) from None
         additional: dict[tuple[str, str], DnsAnswer] = {}
         for rrset in answer.response.additional:
             if rrset.rdclass == answer.rdclass and rrset.rdtype.name in ("A", "AAAA"):
-                host = rrset.name.to_text(omit_final_dot=True)
+                host = rrset.name.to_text()
                 additional[host, rrset.rdtype.name] = DnsAnswer(_addresses_in(rrset), float(rrset.ttl))
         return DnsAnswer(
             tuple(answer),
@@ -121,6 +123,56 @@ class DnsResolver:
             additional=additional,
             is_truncated=bool(answer.response.flags & dns.flags.TC),
         )
+
+    async def _search(self, resolver: Any, name: str, kind: str) -> Any:
+        """Return the first answer with records. Unlike dnspython, skip search domains that fail or have none."""
+        errors = self._dns.resolver
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._timeout_s
+        absolute = self._dns.name.from_text(name)
+        candidates = self._candidates(resolver, name)
+
+        async def query(candidate: object, kind: str) -> Any:
+            return await resolver.resolve(candidate, kind, lifetime=deadline - loop.time(), search=False)
+
+        async def has_other_family(candidate: object) -> bool:
+            if kind in _OTHER_FAMILY:
+                with contextlib.suppress(errors.NXDOMAIN, errors.NoAnswer, errors.NoNameservers):
+                    return bool(await query(candidate, _OTHER_FAMILY[kind]))
+            return False
+
+        failure: Exception | None = None
+        empty: Exception | None = None
+        for candidate in candidates:
+            try:
+                return await query(candidate, kind)
+            except errors.NXDOMAIN:
+                continue
+            except errors.NoNameservers as error:
+                failure = error
+            except errors.NoAnswer as error:
+                if candidate == absolute and failure is None:
+                    raise
+                # As in `getaddrinfo`, an address of either family ends the search.
+                if await has_other_family(candidate):
+                    raise
+                empty = error
+            if candidate == absolute:
+                break  # a search domain must not take over while the name itself is failing
+        # The domain that failed may have the records, so an empty result would wrongly remove the known servers.
+        raise failure or empty or errors.NXDOMAIN()
+
+    def _candidates(self, resolver: Any, name: str) -> list[Any]:
+        """Return the absolute names to query, in the order that resolv.conf specifies."""
+        parse = self._dns.name.from_text
+        if self._nameserver or name.endswith("."):
+            return [parse(name)]
+        domains = resolver.search or [resolver.domain]
+        searched = [parse(name, domain) for domain in domains if domain != self._dns.name.root]
+        ndots = 1 if resolver.ndots is None else resolver.ndots
+        if name.count(".") >= ndots:
+            return [parse(name), *searched]
+        return [*searched, parse(name)]
 
     def _configured(self) -> Any:
         resolver = self._dns.asyncresolver.Resolver(configure=not self._nameserver)
@@ -138,6 +190,7 @@ def _library() -> ModuleType:
         import dns.asyncresolver
         import dns.exception
         import dns.flags
+        import dns.name
         import dns.resolver
     except ImportError as error:
         raise ImportError(MISSING) from error

@@ -56,6 +56,8 @@ class ErrorBody(msgspec.Struct, frozen=True):
     message: str = ""
     code: int = 0
     grpc_code: int = 0
+    error: ErrorBody | str | None = None
+    """The actual error if the endpoint is a stream, as for lease renewals. Otherwise, a copy of the message."""
 
 
 def refusal(url: str, status: int, body: bytes) -> StoreUnavailable:
@@ -66,6 +68,8 @@ def refusal(url: str, status: int, body: bytes) -> StoreUnavailable:
         if status == 404:
             return StoreUnavailable(f"etcd at {url} {_GATEWAY_OFF}")
         error = ErrorBody(message=body[:200].decode(errors="replace").strip())
+    if isinstance(error.error, ErrorBody):
+        error = error.error
     text = f"etcd at {url} returned HTTP {status}: {error.message or 'no reason given'}{fix(error.message)}"
     code = error.code or error.grpc_code
     if code in _FAILOVER_CODES or (not code and status >= 500):

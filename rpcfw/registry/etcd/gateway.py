@@ -19,6 +19,7 @@ import aiohttp
 import msgspec
 import orjson
 
+from rpcfw._core.text.pem_files import client_context
 from rpcfw.registry.etcd.errors import FAILED_PRECONDITION, ErrorBody, EtcdRefusal, refusal, translated
 from rpcfw.registry.remote import StoreUnavailable
 
@@ -183,6 +184,8 @@ class EtcdGateway:
         self._urls = tuple(urls)
         self._current = 0
         self._timeout_s = timeout_s
+        if tls is None and any(url.startswith("https:") for url in urls):
+            tls = client_context()
         self._tls = tls
         self._login = login
         self._session: aiohttp.ClientSession | None = None

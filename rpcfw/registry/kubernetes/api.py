@@ -15,6 +15,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
+from rpcfw._core.text.pem_files import client_context
 from rpcfw.registry.kubernetes.slices import EndpointSlice, Metadata
 from rpcfw.registry.remote import StoreUnavailable
 
@@ -191,12 +192,9 @@ class ApiServer:
         if self._account is None:
             return True
         try:
-            context = ssl.create_default_context(cafile=self._account / "ca.crt")
+            return client_context(self._account / "ca.crt")
         except OSError as error:
             raise ApiError(f"failed to load {self._account / 'ca.crt'}: {error}") from error
-        # Python 3.13 enables this check, which rejects the certificates of many older clusters.
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        return context
 
 
 async def _read(response: aiohttp.ClientResponse) -> bytearray:

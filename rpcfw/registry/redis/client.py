@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 from urllib.parse import SplitResult, parse_qsl, urlencode
 
-from redis.asyncio import ConnectionPool, Redis, Sentinel
+from redis.asyncio import ConnectionPool, Redis, Sentinel, SSLConnection
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisError
@@ -21,6 +22,7 @@ from redis.exceptions import RedisError
 from rpcfw.registry.remote import split_url
 from rpcfw.registry.store_connection import host_and_port
 
+_HAS_VERIFY_FLAGS = hasattr(SSLConnection, "exclude_verify_flags")
 _SENTINEL_PORT = 26379
 _PLACEHOLDER_HOST = "primary"
 """Placeholder for the primary's host in a URL. redis-py replaces it by the address from the Sentinels."""
@@ -68,9 +70,30 @@ def open_clients(url: str, timeout_s: float) -> Clients:
     # A URL with `ssl_cert_reqs` may disable certificate verification, which the host name check requires.
     if parts.scheme == "rediss" and "ssl_cert_reqs" not in query:
         options["ssl_check_hostname"] = True  # the default from redis-py 6.0 on
-    if "sentinel" not in query:
-        return Clients(parts.netloc.rpartition("@")[2], Redis.from_url(url, **options))
-    return _by_sentinels(parts, query, options, timeout_s)
+    # Accept the same certificates as tls://, which does not use the strict mode of Python 3.13.
+    if parts.scheme == "rediss" and _HAS_VERIFY_FLAGS and "ssl_include_verify_flags" not in query:
+        options["ssl_exclude_verify_flags"] = [ssl.VERIFY_X509_STRICT]
+    if "sentinel" in query:
+        clients = _by_sentinels(parts, query, options, timeout_s)
+    else:
+        clients = Clients(parts.netloc.rpartition("@")[2], Redis.from_url(url, **options))
+    if parts.scheme == "rediss" and not _HAS_VERIFY_FLAGS:
+        for client in (clients.redis, *clients.sentinels):
+            _disable_strict_mode(client.connection_pool)
+    return clients
+
+
+def _disable_strict_mode(pool: Any) -> None:
+    """Clear `VERIFY_X509_STRICT` on a pool's new connections, for redis-py versions that have no option for it."""
+    make_connection = pool.make_connection
+
+    def make_lenient_connection() -> SSLConnection:
+        connection: SSLConnection = make_connection()
+        with contextlib.suppress(OSError):  # redis-py reports an unreadable file when it connects
+            connection.ssl_context.get().verify_flags &= ~ssl.VERIFY_X509_STRICT
+        return connection
+
+    pool.make_connection = make_lenient_connection
 
 
 def _by_sentinels(

@@ -33,6 +33,8 @@ from rpcfw.registry.zookeeper.layouts import without_query
 from rpcfw.registry.zookeeper.sockets import SocketHandler
 
 _CLOSING_S = 1.0
+_MIN_SESSION_S, _MAX_SESSION_S = 4.0, 40.0
+"""ZooKeeper's default limits for the session timeout."""
 _MAX_REQUESTS = 64
 """The maximum number of requests in progress.
 
@@ -229,8 +231,12 @@ class ZooKeeperSession:
         def notify(*_: object, reason: str = "") -> None:
             self._post(functools.partial(self._state_changed, client, client.client_id, reason))
 
+        # kazoo sends something at least every third of a session, so this leaves a silent server before it expires.
+        silence_s = min(max(ensemble.lease_s, _MIN_SESSION_S), _MAX_SESSION_S) / 2
         # Each server gets a third of the request timeout, so that an unresponsive one leaves time to try the others.
-        handler = SocketHandler(ensemble.tls, ensemble.timeout_s / 3, lambda reason: notify(reason=reason))
+        handler = SocketHandler(
+            ensemble.tls, ensemble.timeout_s / 3, silence_s, lambda reason: notify(reason=reason)
+        )
         pause_s = min(LONGEST_PAUSE_S, ensemble.lease_s / 4)  # reconnect before the session expires
         client = KazooClient(
             ",".join(ensemble.hosts),

@@ -7,9 +7,11 @@ another thread abort the connection.
 from __future__ import annotations
 
 import contextlib
+import math
 import socket
 import ssl
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -29,15 +31,22 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo 
     Args:
         tls: The SSL context, or `None` to connect without TLS.
         timeout_s: The timeout for connecting to one server.
+        silence_s: How long a server may send nothing after a request, before the connection is dropped.
         on_failure: Called in kazoo's thread with the reason, whenever it has tried all servers without success.
     """
 
     def __init__(
-        self, tls: ssl.SSLContext | None, timeout_s: float, on_failure: Callable[[str], None]
+        self,
+        tls: ssl.SSLContext | None,
+        timeout_s: float,
+        silence_s: float,
+        on_failure: Callable[[str], None],
     ) -> None:
         super().__init__()
         self._tls = tls
         self._timeout_s = timeout_s
+        self._silence_s = silence_s
+        self._reply_deadline = math.inf
         self._on_failure = on_failure
         # kazoo resolves the host first, so this reason remains only if it never calls `create_connection`.
         self._reason = "the host name cannot be resolved"
@@ -64,10 +73,26 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo 
         self._reason = _NO_SESSION
         return link
 
-    def select(self, readers: list[Any], *rest: Any) -> Any:
-        """Wait for sockets. Unlike kazoo's own method, this accounts for data that OpenSSL has already buffered."""
+    def select(self, readers: list[Any], writers: list[Any], errors: list[Any], timeout_s: float) -> Any:
+        """Wait for sockets, or raise `TimeoutError` to make kazoo leave a silent server.
+
+        kazoo only detects silence with pings, and postpones them with each request, including retries.
+        """
+        if writers:
+            self._reply_deadline = min(self._reply_deadline, time.monotonic() + self._silence_s)
+        # Between messages, kazoo also waits for its wake-up socket. Its other waits have effective timeouts.
+        is_between_messages = len(readers) > 1
+        if is_between_messages:
+            remaining_s = max(0.0, self._reply_deadline - time.monotonic())
+            timeout_s = min(timeout_s, remaining_s)
+        # kazoo's own method misses data that OpenSSL has already buffered.
         buffered = [link for link in readers if isinstance(link, ssl.SSLSocket) and link.pending()]
-        return (buffered, [], []) if buffered else super().select(readers, *rest)
+        ready: Any = (buffered, [], []) if buffered else super().select(readers, writers, errors, timeout_s)
+        if self._socket in ready[0]:
+            self._reply_deadline = math.inf
+        elif is_between_messages and time.monotonic() >= self._reply_deadline:
+            raise TimeoutError
+        return ready
 
     def sleep_func(self, seconds: float) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Wait between two rounds of connection attempts."""

@@ -1,0 +1,59 @@
+"""The system's search list, as in a Kubernetes pod."""
+
+import dns.asyncresolver
+import dns.name
+import pytest
+
+from rpcfw.registry.dns.endpoints import DnsOptions, Finder
+from rpcfw.registry.dns.lookup import DnsResolver, LookupFailed
+from tests.registry.name_server import own_name_server
+
+
+@pytest.fixture
+async def names(monkeypatch):
+    async with own_name_server() as server:
+        resolver = dns.asyncresolver.Resolver(configure=False)
+        resolver.port = server.port
+        resolver.nameservers = ["127.0.0.1"]
+        resolver.search = [dns.name.from_text("one"), dns.name.from_text("two")]
+        resolver.ndots = 5
+        monkeypatch.setattr(DnsResolver, "_configured", lambda _: resolver)
+        yield server
+
+
+async def hosts(name="shop.test", port=7000):
+    found = await Finder(name, port, DnsResolver(timeout_s=30), DnsOptions()).find()
+    return [endpoint.host for endpoint, _ in found.endpoints]
+
+
+@pytest.mark.parametrize("failing", [set(), {"shop.test.one"}])
+@pytest.mark.parametrize("name", ["shop.test", "shop.test.two"])
+@pytest.mark.parametrize(("kind", "address"), [("A", "127.0.0.1"), ("AAAA", "::1")])
+async def test_an_empty_or_failing_search_domain_is_skipped(names, failing, name, kind, address):
+    await names.serve([("shop.test.one", "TXT", "other"), (name, kind, address)])
+    names.failing = failing
+    assert await hosts() == [address]
+
+
+@pytest.mark.parametrize("failing", ["shop.test.one", "shop.test"])
+async def test_a_failure_is_not_reported_as_an_empty_result(names, failing):
+    await names.serve([("shop.test.two", "TXT", "other")])
+    names.failing = {failing}
+    with pytest.raises(LookupFailed, match="SERVFAIL"):
+        await hosts()
+
+
+async def test_an_ipv6_host_takes_precedence_over_a_later_domain(names):
+    await names.serve([("shop.test.one", "AAAA", "::1"), ("shop.test.two", "A", "127.0.0.1")])
+    assert await hosts() == ["::1"]
+
+
+async def test_srv_targets_do_not_use_the_search_list(names):
+    await names.serve(
+        [
+            ("_shop._tcp.two", "SRV", "1 1 7000 a.test."),
+            ("a.test", "A", "127.0.0.1"),
+            ("a.test.one", "A", "127.0.0.9"),
+        ]
+    )
+    assert await hosts("_shop._tcp", None) == ["127.0.0.1"]
