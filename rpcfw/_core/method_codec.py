@@ -24,6 +24,7 @@ from rpcfw._core.codec import (
     plan_of_items,
 )
 from rpcfw._core.codec.plan import in_one_buffer
+from rpcfw._core.hints import UnresolvedAnnotation
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.markers import is_service
 from rpcfw._core.interface.spec import CallKind, MethodSpec
@@ -226,9 +227,17 @@ def _excludes_fields(values: list[object]) -> bool:
         elif isinstance(value, list | tuple | set | frozenset):
             pending += value
         elif isinstance(node := node_of(type(value)), Record):
-            if has_excluded_fields(node):
-                return True
-            pending += [getattr(value, field.attribute, None) for field in node.fields]
+            try:
+                if has_excluded_fields(node):
+                    return True
+                names = [field.attribute for field in node.fields]
+            except (TypeError, UnresolvedAnnotation):
+                # An undeclared class may have types that rpcfw cannot read. All of its fields are then sent.
+                names = [
+                    *getattr(value, "__dataclass_fields__", ()),
+                    *getattr(value, "__struct_fields__", ()),
+                ]
+            pending += [getattr(value, name, None) for name in names]
     return False
 
 
