@@ -1,4 +1,4 @@
-"""Finds the SQLAlchemy rows in a result, and checks their state. SQLAlchemy is never imported here.
+"""Finds the ORM rows in a result, and checks the state of SQLAlchemy rows. No ORM is imported here.
 
 A dependency may commit a session after the method has returned its rows. The commit can assign their IDs, or expire
 them so that they can no longer be read. `results` uses these functions to decide when to encode such a result.
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import rpcfw._core.codec  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.codec.send.undeclared import is_untyped
-from rpcfw._core.snapshot import ROW, Found, is_mapped
+from rpcfw._core.snapshot import ROW, Found, is_django_model, is_mapped
 from rpcfw._core.tree import Node, Record
 
 
@@ -50,6 +50,11 @@ def mapped_rows(found: Found) -> list[Any]:
         objects += getattr(wrapper, "__dict__", {}).values()
     mapped = set(filter(is_mapped, {*map(type, objects)}))
     return [each for each in objects if type(each) in mapped]
+
+
+def has_django_rows(found: Found) -> bool:
+    """Return whether `snapshot` has found a Django row, which may run a query when one of its fields is read."""
+    return "django.db.models" in sys.modules and any(is_django_model(type(each)) for each, _ in found)
 
 
 def _states_of(rows: list[Any]) -> list[Any]:
