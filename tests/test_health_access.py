@@ -1,6 +1,8 @@
 """Health checks pass a server's rate limit, and do not reveal the services that a port hides."""
 
 import json
+import pkgutil
+import re
 
 import httpx
 import pytest
@@ -87,3 +89,8 @@ async def test_a_hidden_service_looks_like_an_unknown_one(way):
     assert "NOT_SERVING" in exposed
     assert "Billing" not in unknown
     assert hidden == unknown.replace("Nothing", "Billing")
+
+
+def test_the_docstring_of_rate_limit_names_the_health_interface():
+    [name] = re.findall(r"only_for\(([\w.]+),", RateLimit.__doc__)
+    assert pkgutil.resolve_name(name) is Health

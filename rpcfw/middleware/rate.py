@@ -23,7 +23,7 @@ class RateLimit:
     Calls over the limit are rejected with `RESOURCE_EXHAUSTED` and `executed=False`. The error details contain
     `retry_after_s`, the time until the next call is allowed, which `Retry` respects.
 
-    On a server, health checks are exempt. To limit them, use ``only_for(rpcfw.Health, RateLimit(...))``.
+    On a server, health checks are exempt. To limit them, use ``only_for(rpcfw.health.Health, RateLimit(...))``.
 
     Args:
         rate_per_s: The average number of calls per second. Must be positive.
