@@ -19,11 +19,12 @@ def aliased(declared: Any) -> Any:
     """Return the value of a named alias. Raises UnresolvedAnnotation if it contains an unknown name."""
     alias = get_origin(declared) or declared
     bindings = bind(alias.__type_params__, get_args(declared))
-    return completed(substitute(_value_of(alias), bindings))
+    return completed(substitute(generic_value(alias), bindings))
 
 
 @functools.lru_cache(maxsize=4096)
-def _value_of(alias: Any) -> Any:
+def generic_value(alias: Any) -> Any:
+    """Return the value of a named alias, without substituting its type variables."""
     names = vars(sys.modules[alias.__module__])
     scope = Scope(alias, {**names, alias.__name__: alias}, {})
     ((_, value),) = scope.resolve({alias.__name__: _written(alias, names)})

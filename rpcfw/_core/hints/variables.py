@@ -11,15 +11,21 @@ import re
 import sys
 import types
 import typing
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 Bindings = Mapping[Any, Any]
 """Maps type variables to types."""
 
 
-def class_bindings(cls: type, arguments: tuple[Any, ...] = ()) -> dict[type, Bindings]:
-    """Return the type variable bindings of a class and of each of its generic bases."""
+def class_bindings(
+    cls: type, arguments: tuple[Any, ...] = (), *, apply: Callable[[Any, Bindings], Any] | None = None
+) -> dict[type, Bindings]:
+    """Return the type variable bindings of a class and of each of its generic bases.
+
+    `apply` binds the variables in the arguments of a base. It defaults to `substitute`.
+    """
+    apply = apply or substitute
     found: dict[type, Bindings] = {}
     pending: list[tuple[Any, tuple[Any, ...]]] = [(cls, arguments)]
     while pending:
@@ -29,7 +35,7 @@ def class_bindings(cls: type, arguments: tuple[Any, ...] = ()) -> dict[type, Bin
         for parent in current.__dict__.get("__orig_bases__", current.__bases__):
             origin = get_origin(parent) or parent
             if isinstance(origin, type) and origin not in (typing.Generic, typing.Protocol):
-                pending.append((origin, tuple(substitute(argument, own) for argument in get_args(parent))))
+                pending.append((origin, tuple(apply(argument, own) for argument in get_args(parent))))
     return found
 
 
@@ -39,7 +45,7 @@ def substitute(hint: Any, bindings: Bindings) -> Any:
         return hint
     if isinstance(hint, TypeVar):
         return bindings.get(hint, hint)
-    parameters = _model_parameters(hint)
+    parameters = model_parameters(hint)
     if not parameters and has_generic_model(hint):
         return _with_substituted_parts(hint, bindings)
     # A bare generic class has nothing to substitute.
@@ -57,7 +63,7 @@ def has_generic_model(hint: Any) -> bool:
     Such a `Page[T]` is a class of its own, so neither `typing` nor msgspec sees its variable.
     """
     parts = hint if isinstance(hint, list) else get_args(hint)  # a list has the parameters of a Callable
-    return bool(_model_parameters(hint)) or any(map(has_generic_model, parts))
+    return bool(model_parameters(hint)) or any(map(has_generic_model, parts))
 
 
 def is_unbound_name(name: str, bound: str) -> bool:
@@ -70,7 +76,7 @@ def is_unbound_name(name: str, bound: str) -> bool:
     return has_variable and bound.startswith(f"{origin}[")
 
 
-def _model_parameters(hint: Any) -> tuple[Any, ...]:
+def model_parameters(hint: Any) -> tuple[Any, ...]:
     """Return the unbound variables of a pydantic model. Its `__parameters__` are those of the original class."""
     metadata = getattr(hint, "__pydantic_generic_metadata__", None)
     return metadata["parameters"] if metadata and isinstance(hint, type) else ()
