@@ -89,6 +89,8 @@ class Upgrade:
             )
             try:
                 self._positions[token] = await stub.append(token, ending)
+                if token % 10 == 0:
+                    await ledger.sign(token)
             except Refused as error:
                 self._positions[token] = error.position
             except rpcfw.RpcError as error:

@@ -4,6 +4,9 @@ import asyncio
 import dataclasses
 import signal
 import sys
+from typing import Any
+
+import pydantic
 
 import rpcfw
 import rpcfw.raft
@@ -12,6 +15,11 @@ import rpcfw.raft
 @dataclasses.dataclass
 class Refused(rpcfw.ServiceError):
     position: int
+
+
+class Signer(pydantic.BaseModel):
+    note: str = pydantic.Field("", exclude=True)
+    token: int
 
 
 @rpcfw.raft.replicated
@@ -31,6 +39,10 @@ class Ledger:
         if ending == "undeclared":
             raise KeyError(token)
         return position
+
+    async def sign(self, token: int) -> dict[str, Any]:
+        """Return a value that rpcfw 0.5 encodes differently."""
+        return {"signer": Signer(note="private", token=token)}
 
     @rpcfw.raft.reads
     async def read(self) -> list[int]:

@@ -26,6 +26,7 @@ from rpcfw._core.tree import Choice, Custom, Node, Record, Union, node_of, per_n
 from rpcfw._core.tree.stored import annotations_in, record_of, stored_fields
 from rpcfw._core.tree.traits import is_described
 from rpcfw._core.tree.unions import is_untagged, member_names
+from rpcfw.raft.services.revisions import encoding_revision
 from rpcfw.raft.services.values import LISTS, MAPS, comparable
 
 _Pieces = Iterator[tuple["Column", Any]]
@@ -267,6 +268,11 @@ class Column:
         if default is UNKNOWN:
             return False
         return not all(is_default(each, default) for each in values)
+
+    def revision(self, paths: Container[str]) -> str:
+        """Return the latest `encoding_revision` of the columns that `checksum` encodes for these paths."""
+        encoded = [column for column in self if column.path in paths and not column._children]
+        return max((encoding_revision(column._type) for column in encoded), default="")
 
     def checksum(
         self, value: Any, paths: Container[str], part: int, parts: int, keys: Sequence[Any] = ()

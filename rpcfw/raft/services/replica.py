@@ -325,7 +325,9 @@ class Replica:
             await driver.lead()
             command = await self._roster.consult_peers(command)
         while True:
-            entry = machine.entry(command, self._rng.getrandbits(64), self._roster.checks_rules)
+            entry = machine.entry(
+                command, self._rng.getrandbits(64), self._roster.checks_rules, self._roster.is_revised
+            )
             outcome: Outcome = await driver.propose(entry)
             if outcome is not TOO_LATE:
                 return outcome

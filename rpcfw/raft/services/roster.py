@@ -58,6 +58,7 @@ class Profile:
         started_from: the time of the last command in the snapshot from which the member started.
         is_saving: whether the member is saving a large state, or is about to.
         revision: 0 for rpcfw 0.4. From 1 on, commands enforce all access rules, and `complete` keeps unknown fields.
+            From 2 on, which follows rpcfw 0.6, the member knows `REVISED`.
     """
 
     service: str
@@ -85,6 +86,7 @@ class Roster:
         starts: the number of times that another member was seen starting.
         is_saving: whether this member is saving a large state, or is about to.
         checks_rules: whether commands enforce all access rules, because no member is known to run rpcfw 0.4 or 0.3.
+        is_revised: whether commands get the note `REVISED`, because no member is known to run rpcfw 0.6 or earlier.
     """
 
     def __init__(
@@ -96,6 +98,7 @@ class Roster:
         self.starts, self.started_from = 0, 0.0
         self.is_saving = False
         self.checks_rules = True
+        self.is_revised = True
         self._member = member
         self._machine = machine
         self._connect = connect
@@ -183,7 +186,7 @@ class Roster:
             string_hash,
             self.started_from,
             self.is_saving,
-            revision=1,
+            revision=2,
         )
 
     def note(self, address: str, profile: Profile) -> None:
@@ -192,7 +195,7 @@ class Roster:
         self._uniform_membership = None
         self.unreachable.discard(address)
         self.legacy.discard(address)
-        self._update_checks_rules()
+        self._update_features()
         # The member is starting or replacing its state. It may be counted repeatedly; only changes of `starts` matter.
         if not profile.is_settled:
             self.starts += 1
@@ -204,15 +207,16 @@ class Roster:
                 address,
             )
 
-    def _update_checks_rules(self) -> None:
+    def _update_features(self) -> None:
         profiles = [self.profiles[each] for each in self.others if each in self.profiles]
         # Earlier releases skip the access rules of functions that a command calls, and all members must behave alike.
         self.checks_rules = not self.legacy and all(each.revision > 0 for each in profiles)
+        self.is_revised = not self.legacy and all(each.revision > 1 for each in profiles)
 
     async def refresh(self) -> None:
         """Exchange profiles with all other members."""
         self.legacy &= {*self.others}
-        self._update_checks_rules()
+        self._update_features()
         await asyncio.gather(*map(self._introduce, self.others))
 
     async def _introduce(self, address: str) -> None:
@@ -224,7 +228,7 @@ class Roster:
                 self.profiles.pop(address, None)
                 self.unreachable.discard(address)
                 self.legacy.add(address)
-                self._update_checks_rules()
+                self._update_features()
             else:
                 self.unreachable.add(address)
 

@@ -47,6 +47,7 @@ from rpcfw.raft.services.declaration import Reads
 from rpcfw.raft.services.layout import description_of, union_names
 from rpcfw.raft.services.ledger import DECLARED, NOT_RUN, SIZE, UNKNOWN, Ledger, pack
 from rpcfw.raft.services.outcomes import StoredOutcome, StoredOutcomes
+from rpcfw.raft.services.revisions import REVISED, EarlierChecksums, encoding_revision
 from rpcfw.raft.services.values import EMPTY_MAP, canonical, joined
 
 logger = get_logger("rpcfw_raft")
@@ -166,17 +167,21 @@ class ServiceMachine(SelfCheckingMachine):
         self.ledger = Ledger()
         self.outcomes = StoredOutcomes(stored={}, digests={}, evicted={}, sizes={}, until=0.0)
         self._tags = dict[str, int]()
+        self._earlier_checksums = dict[str, EarlierChecksums]()
         self._with_float_result = set[str]()
         for name, codec in self.commands.items():
             types = [*annotations_in(codec.spec.result)]
             # Results are only compared between members with the same version of their type. An untyped result may
             # contain objects from the state, so its version includes the state's types.
             is_untyped = any(each in types for each in (Any, object, dict, list, tuple))
-            version = (
-                description_of(codec.spec.result) + union_names(codec.spec.result),
-                is_untyped and sorted(self.attributes.origins.items()),
-            )
-            self._tags[name] = self.ledger.tag(f"the outcome of {codec.path}", version)
+            description = description_of(codec.spec.result) + union_names(codec.spec.result)
+            origins = is_untyped and sorted(self.attributes.origins.items())
+            label = f"the outcome of {codec.path}"
+            revision = encoding_revision(codec.spec.result)
+            self._tags[name] = self.ledger.tag(label, (description + revision, origins))
+            earlier = EarlierChecksums(codec.spec.result, self.ledger.tag(label, (description, origins)))
+            if earlier.applies:
+                self._earlier_checksums[name] = earlier
             # One member may return 0 where another returns 0.0, so such results are decoded before they are compared.
             # That relies on `==`, which for pydantic models also compares private attributes that are not encoded.
             if float in types and "model" not in map(class_kind_of, types):
@@ -240,12 +245,16 @@ class ServiceMachine(SelfCheckingMachine):
         first_attempt_at = self.clock.next(self.time) - age_s - _CLOCK_SKEW_S
         return first_attempt_at <= self.outcomes.evicted_until
 
-    def entry(self, command: Command, seed: int, checks_rules: bool = False) -> bytes:
+    def entry(
+        self, command: Command, seed: int, checks_rules: bool = False, is_revised: bool = True
+    ) -> bytes:
         """Return the log entry for a command, on the leader."""
         name, arguments, key, age_s, notes = command
         time = self.clock.next(self.time)
         if checks_rules:
             notes = with_note(notes, CHECKS_RULES)
+        if is_revised and name in self._earlier_checksums:
+            notes = with_note(notes, REVISED)
         # Members may remember different evicted keys, so the leader decides for all whether this is a duplicate.
         # `apply`, also in rpcfw 0.3, skips a command if `time - age_s - _CLOCK_SKEW_S <= evicted_until`. The leader
         # therefore replaces the real age with one that gives the intended result. An infinite age always skips.
@@ -338,6 +347,9 @@ class ServiceMachine(SelfCheckingMachine):
         else:
             compared = self._comparable_result(codec, result, value, key, age_s)
             ledger.checksums += pack(self._tags[name], crc32(compared))
+        if name in self._earlier_checksums and REVISED not in notes and kind == RESULT:
+            checksum = bytes(ledger.checksums[-SIZE:])
+            ledger.checksums[-SIZE:] = self._earlier_checksums[name].adapt(checksum, result)
         if key:
             if notes and DIGEST in notes[-1]:
                 outcomes.digests[key] = _digest_in(notes)
@@ -426,7 +438,8 @@ class ServiceMachine(SelfCheckingMachine):
         spent_s = self.timer() - began
         self.comparing_s += spent_s
         self.pass_s += spent_s
-        return pack(self.ledger.tag(f"the attribute {name!r}", ""), crc)
+        revision = self.attributes.layouts[name].revision(paths)
+        return pack(self.ledger.tag(f"the attribute {name!r}", revision), crc)
 
     def failures_until(self, number: int) -> int | None:
         """Return how many of the first `number` commands raised undeclared exceptions, or None if it is unknown.

@@ -1,0 +1,97 @@
+"""Identifies the values whose checksums differ between releases of rpcfw.
+
+A checksum covers the encoding of a value, so a correction of the codec can look like divergence: to a member that
+replays the log of an earlier release, and to the members that still run it. `tests/raft/test_checksums.py` detects
+such a change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Container
+
+from rpcfw._core.codec.plan import reducer_for
+from rpcfw._core.codec.send.numbers import NUMBER_CLASSES
+from rpcfw._core.tree import Anything, Node, Reach, Record, node_of
+from rpcfw._core.tree.traits import has_excluded_fields
+from rpcfw.raft.services.ledger import UNKNOWN
+
+REVISED = ":r"
+"""The note of a command whose checksum need not be comparable with those of rpcfw 0.6 and earlier.
+
+The leader adds it if the command has `EarlierChecksums` that apply, and no member is known to run such a release.
+"""
+
+
+def encoding_revision(declared: object) -> str:
+    """Return the suffix for the version in a type's tag. Values with different tags are not compared.
+
+    If the encoding of a type changes, return a new suffix for it.
+    """
+    # rpcfw 0.5 and 0.6 encode excluded fields differently under the same tag, so neither can be compared.
+    return " encoding 2" if node_of(declared).holds(_may_exclude_fields) else ""
+
+
+def _may_exclude_fields(node: Node) -> bool:
+    if isinstance(node, Record):
+        return has_excluded_fields(node) or node.shape.allows_extra
+    return isinstance(node, Anything)
+
+
+class EarlierChecksums:
+    """Adapts the checksums of a command's results to rpcfw 0.5 and 0.6. A log does not show which of them wrote it.
+
+    Args:
+        tag: the tag of the results without their `encoding_revision`.
+
+    Attributes:
+        applies: whether any result of this type needs to be adapted.
+    """
+
+    def __init__(self, declared: object, tag: int) -> None:
+        node = node_of(declared)
+        self._tag = tag.to_bytes(4)
+        self._depends_on_value = node.holds(_may_exclude_fields) and not node.holds(has_excluded_fields)
+        self._unconverted_classes: Container[type] | None = None
+        if node.holds(_is_number, Reach.OUTSIDE_CLASSES):
+            reducer = reducer_for(stored=True, names_members=True, reveal=False)
+            self._unconverted_classes = reducer.expected(node)
+        self.applies = self._depends_on_value or self._unconverted_classes is not None
+
+    def adapt(self, checksum: bytes, result: object) -> bytes:
+        """Return a checksum that both releases accept, and that they compare if they encode the result alike."""
+        # For a converted number, such as a `Decimal` for a `float`, 0.5 recorded an error and 0.6 the number.
+        if self._unconverted_classes is not None and type(result) not in self._unconverted_classes:
+            return UNKNOWN
+        if self._depends_on_value and not _holds_excluded_fields(result):
+            return self._tag + checksum[len(self._tag) :]
+        return checksum
+
+
+def _is_number(node: Node) -> bool:
+    return node.cls in NUMBER_CLASSES
+
+
+def _holds_excluded_fields(result: object) -> bool:
+    """Return whether a value contains an instance of a class with excluded fields."""
+    pending = [result]
+    seen: dict[int, object] = {}  # a field that is not encoded may refer back to its parent
+    while pending:
+        value = pending.pop()
+        if isinstance(value, str | int | float) or id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if isinstance(value, dict):
+            pending += value.values()
+        elif isinstance(value, list | tuple | set | frozenset):
+            pending += value
+        else:
+            # An untyped value can be encoded even if the annotations of its class cannot be read.
+            with contextlib.suppress(Exception):
+                node = node_of(type(value))
+                if isinstance(node, Record):
+                    if node.holds(has_excluded_fields):
+                        return True
+                    pending += [getattr(value, field.attribute, None) for field in node.fields]
+                    pending.append(getattr(value, "__pydantic_extra__", None))
+    return False
