@@ -15,7 +15,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo shop documents conduit test test-slow test-integration test-long test-stalled test-windows test-lowest test-newest test-all-pythons pythons servers check docs build clean
+.PHONY: help demo shop documents conduit test test-slow test-integration test-long test-stalled test-windows test-lowest test-newest test-newest-servers test-all-pythons pythons servers check docs build clean
 
 ##@ Start here
 demo: env-http ## search servers are stopped, restarted and killed while every call succeeds (ARGS=--stay keeps the console up)
@@ -56,6 +56,8 @@ test-lowest: ## the fast tests with the lowest declared version of each dependen
 	@$(PYTHON) .ci/lowest.py $(PARALLEL) $(ARGS)
 test-newest: ## the fast tests with the newest pydantic and msgspec, including pre-releases
 	@$(PYTHON) .ci/newest.py $(PARALLEL) $(ARGS)
+test-newest-servers: servers env-integration ## the integration tests of etcd, ZooKeeper, Redis, Valkey, PostgreSQL and nginx, on current versions
+	@$(BIN)/python .ci/newest_servers.py $(PARALLEL) $(ARGS)
 test-all-pythons: ## the fast tests on each version in PYTHONS
 	@$(PYTHON) .ci/pythons.py $(PYTHONS) -- $(PARALLEL) $(ARGS)
 pythons: ## show the interpreters that test-all-pythons uses

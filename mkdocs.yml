@@ -166,6 +166,7 @@ nav:
       - reference/configuration-keys.md
       - reference/metrics.md
       - reference/wire-format.md
+      - reference/tested-versions.md
       - reference/upgrading.md
       - reference/deprecated-names.md
       - known-limits.md

@@ -7,6 +7,7 @@ tests/tools.py finds them. If ``NO_SYSTEM_PACKAGES`` is set, no system package i
 
 from __future__ import annotations
 
+import contextlib
 import os
 import platform
 import shlex
@@ -14,6 +15,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 PACKAGES = {
@@ -54,6 +56,7 @@ NPM_PACKAGES = [
     "typescript@5.9.3",
 ]
 """The npm packages that the tests use, as ``name@version``."""
+CONDA_CREATE = ["micromamba", "create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]
 CONDA_PACKAGES = ["consul=1.7.3", "grpcurl=1.9.3", "kubernetes-server=1.34"]
 """The programs from conda-forge that the tests use, as ``name=version``."""
 GLIBC_PACKAGES = ["sysroot_linux-64=2.39", "libstdcxx"]
@@ -107,21 +110,20 @@ def install_tools(folder: Path, command: list[str], packages: list[str]) -> None
     stamp.write_text(wanted)
 
 
-def install_grpc_interop(folder: Path) -> None:
-    """Unpack gRPC's interop tests from Debian's source package, without changing apt's configuration or state."""
-    stamp = folder / ".installed"
-    if stamp.exists() and stamp.read_text() == GRPC_VERSION:
-        return
-    if not shutil.which("apt-get"):
-        sys.exit("gRPC's interop tests are installed from a Debian source package, which requires apt-get")
-    print(f"Installing the interop tests of gRPC {GRPC_VERSION} ...", flush=True)
+@contextlib.contextmanager
+def apt_download(kind: str, command: list[str], suite: str | None = None) -> Iterator[Path]:
+    """Yield a temporary folder with files from the system's mirror, without changing apt's configuration or state.
+
+    Args:
+        kind: ``deb`` or ``deb-src``.
+        command: the arguments of apt-get that download the files.
+        suite: the Debian release. The default is the installed one.
+    """
     release = platform.freedesktop_os_release()["VERSION_CODENAME"]
     query = ["apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI)"]
     mirrors = subprocess.check_output([*query, f"Release: {release}", "Component: main"], text=True).split()
     if not mirrors:
         sys.exit(f"apt has no source for the main component of {release}")
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
     with tempfile.TemporaryDirectory() as name:
         state = Path(name)
         state.chmod(0o755)
@@ -129,13 +131,27 @@ def install_grpc_interop(folder: Path) -> None:
             shutil.chown(state, "_apt")  # apt downloads as this user
         (state / "lists/partial").mkdir(parents=True)
         keyring = "signed-by=/usr/share/keyrings/debian-archive-keyring.gpg"
-        (state / "sources.list").write_text(f"deb-src [{keyring}] {mirrors[0]} {release} main\n")
+        (state / "sources.list").write_text(f"{kind} [{keyring}] {mirrors[0]} {suite or release} main\n")
         settings = ["Dir::Etc::SourceParts=-", f"Dir::Etc::SourceList={state}/sources.list"]
         settings += [f"Dir::State::Lists={state}/lists", f"Dir::Cache={state}"]
         apt = ["apt-get", "-qq", *(f"--option={setting}" for setting in settings)]
-        for arguments in (["update"], ["source", "--download-only", "--tar-only", "grpc"]):
+        for arguments in (["update"], command):
             subprocess.run([*apt, *arguments], cwd=state, stdin=subprocess.DEVNULL, check=True)
-        archive = state / f"grpc_{GRPC_VERSION}.orig.tar.gz"
+        yield state
+
+
+def install_grpc_interop(folder: Path) -> None:
+    """Unpack gRPC's interop tests from Debian's source package."""
+    stamp = folder / ".installed"
+    if stamp.exists() and stamp.read_text() == GRPC_VERSION:
+        return
+    if not shutil.which("apt-get"):
+        sys.exit("gRPC's interop tests are installed from a Debian source package, which requires apt-get")
+    print(f"Installing the interop tests of gRPC {GRPC_VERSION} ...", flush=True)
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    with apt_download("deb-src", ["source", "--download-only", "--tar-only", "grpc"]) as downloads:
+        archive = downloads / f"grpc_{GRPC_VERSION}.orig.tar.gz"
         members = [f"grpc-{GRPC_VERSION}/{path}" for path in GRPC_FILES]
         subprocess.run(["tar", "-xf", archive, "-C", folder, "--strip-components=1", *members], check=True)
     stamp.write_text(GRPC_VERSION)
@@ -155,10 +171,9 @@ def main(group: str) -> None:
     if group == "tests":
         npm = "npm install --save-exact --ignore-scripts --no-audit --no-fund --loglevel error --prefix"
         install_tools(TOOLS / "npm", npm.split(), NPM_PACKAGES)
-        conda = "micromamba create --yes --quiet --channel conda-forge --prefix"
-        install_tools(TOOLS / "conda", conda.split(), CONDA_PACKAGES)
-        install_tools(TOOLS / "glibc", conda.split(), GLIBC_PACKAGES)
-        install_tools(TOOLS / "node", conda.split(), NODE_PACKAGES)
+        install_tools(TOOLS / "conda", CONDA_CREATE, CONDA_PACKAGES)
+        install_tools(TOOLS / "glibc", CONDA_CREATE, GLIBC_PACKAGES)
+        install_tools(TOOLS / "node", CONDA_CREATE, NODE_PACKAGES)
         pip = f'{shlex.quote(sys.executable)} -m venv "$0" && "$0/bin/pip" install --quiet "$@"'
         install_tools(TOOLS / "pypi", ["sh", "-c", pip], PYPI_PACKAGES)
         install_grpc_interop(TOOLS / "grpc")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import shutil
 import subprocess
 import sys
@@ -20,9 +21,10 @@ from examples.ports import free_port
 from rpcfw.registry import Registry, open_registry
 from rpcfw.testing._registry.places import registration
 
-STARTING_S = 15.0
+STARTING_S = 60.0
 _POLL_S = 0.02
 ETCD, REDIS = "etcd", "redis-server"
+ZOOKEEPER_JARS = os.environ.get("RPCFW_TEST_ZOOKEEPER_JARS", "/usr/share/java")
 
 
 class RealServer:
@@ -172,8 +174,10 @@ class ZooKeeper(RealServer):
 
     def command(self) -> Sequence[str]:
         jars = [
-            f"/usr/share/java/{name}.jar" for name in ("zookeeper", "netty-codec")
-        ]  # the second is for TLS
+            f"{ZOOKEEPER_JARS}/zookeeper-jute.jar",  # first, because the next one's manifest names the system's copy
+            f"{ZOOKEEPER_JARS}/zookeeper.jar",
+            "/usr/share/java/netty-codec.jar",  # for TLS
+        ]
         return (
             *("java", "-Xmx128m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData"),
             *("-Dzookeeper.jmx.log4j.disable=true", "-cp", ":".join(jars)),

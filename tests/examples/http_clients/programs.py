@@ -16,6 +16,7 @@ _GUIDE = HERE.parents[2] / "docs/guide/http-deployment.md"
 NGINX_CONFIG = """
 daemon off;
 master_process off;
+user root;  # some builds default to a group that Debian lacks; ignored unless nginx starts as root
 pid nginx.pid;
 events {{}}
 http {{

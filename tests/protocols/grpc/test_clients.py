@@ -35,6 +35,7 @@ RESULTS = {"unary": 3, "stream": ["coffee", "tea"]}
 NGINX_CONFIG = """
 daemon off;
 master_process off;
+user root;  # some builds default to a group that Debian lacks; ignored unless nginx starts as root
 pid nginx.pid;
 events {{}}
 http {{
