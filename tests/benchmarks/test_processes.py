@@ -60,6 +60,7 @@ def _process(program: str, folder: Path) -> Process:
     return Process([sys.executable, "-c", f"{program}; sys.stdin.read()"], dict(os.environ), folder / "log")
 
 
+@pytest.mark.linux("/proc")
 def test_the_cpu_time_of_a_server_includes_its_children_and_their_ended_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
