@@ -7,8 +7,10 @@ must change, give its types a new `encoding_revision`, and keep the previous out
 import asyncio
 import dataclasses
 import json
+from collections import deque
 from decimal import Decimal
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 from unittest import mock
 
@@ -21,7 +23,7 @@ from rpcfw.raft.services.revisions import EarlierChecksums
 from rpcfw.raft.services.roster import Roster
 from rpcfw.raft.services.state_machine import RecordChecksums, ServiceMachine
 from tests.raft.test_replicated_deploys import simulated
-from tests.raft.value_kinds import KINDS, PrivateModel, checksums_of, machine_after
+from tests.raft.value_kinds import KINDS, PRIVATE, PrivateModel, checksums_of, machine_after
 
 RELEASED = json.loads(Path(__file__).with_name("checksums.json").read_text())
 CURRENT = RELEASED.pop("current")
@@ -79,6 +81,22 @@ def test_an_untyped_result_without_excluded_fields_is_compared_with_earlier_rele
     for checksums in RELEASED.values():
         with pytest.raises(Diverged):
             record(machine, checksums["any"], entry=0)
+
+
+Unresolvable = dataclasses.make_dataclass("Unresolvable", [("a", "Missing")])
+
+
+@pytest.mark.parametrize(
+    ("declared", "value", "released"),
+    [
+        (list[Any], {"a": PRIVATE}.values(), "d1609d00 b2eb0f6c"),
+        (Any, deque([PRIVATE]), "2787a400 b2eb0f6c"),
+        (dict[str, Any], MappingProxyType({"a": PRIVATE}), "45e79f00 59497417"),
+        (Any, Unresolvable(PRIVATE), "2787a400 59497417"),
+    ],
+)
+def test_excluded_fields_in_any_container_replay_from_0_5(declared: Any, value: Any, released: str) -> None:
+    record(machine_after(declared, value, is_revised=False), released, entry=0)
 
 
 @rpcfw.raft.replicated

@@ -7,8 +7,8 @@ such a change.
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Container
+from collections import UserList, deque
+from collections.abc import Container, Mapping, Set, ValuesView
 
 from rpcfw._core.codec.plan import reducer_for
 from rpcfw._core.codec.send.numbers import NUMBER_CLASSES
@@ -63,7 +63,7 @@ class EarlierChecksums:
         # For a converted number, such as a `Decimal` for a `float`, 0.5 recorded an error and 0.6 the number.
         if self._unconverted_classes is not None and type(result) not in self._unconverted_classes:
             return UNKNOWN
-        if self._depends_on_value and not _holds_excluded_fields(result):
+        if self._depends_on_value and not _may_hold_excluded_fields(result):
             return self._tag + checksum[len(self._tag) :]
         return checksum
 
@@ -72,8 +72,8 @@ def _is_number(node: Node) -> bool:
     return node.cls in NUMBER_CLASSES
 
 
-def _holds_excluded_fields(result: object) -> bool:
-    """Return whether a value contains an instance of a class with excluded fields."""
+def _may_hold_excluded_fields(result: object) -> bool:
+    """Return whether a value contains an instance of a class with excluded fields, or cannot be inspected."""
     pending = [result]
     seen: dict[int, object] = {}  # a field that is not encoded may refer back to its parent
     while pending:
@@ -81,17 +81,18 @@ def _holds_excluded_fields(result: object) -> bool:
         if isinstance(value, str | int | float) or id(value) in seen:
             continue
         seen[id(value)] = value
-        if isinstance(value, dict):
+        if isinstance(value, Mapping):
             pending += value.values()
-        elif isinstance(value, list | tuple | set | frozenset):
+        elif isinstance(value, list | tuple | deque | UserList | Set | ValuesView):
             pending += value
         else:
-            # An untyped value can be encoded even if the annotations of its class cannot be read.
-            with contextlib.suppress(Exception):
+            try:
                 node = node_of(type(value))
                 if isinstance(node, Record):
                     if node.holds(has_excluded_fields):
                         return True
                     pending += [getattr(value, field.attribute, None) for field in node.fields]
                     pending.append(getattr(value, "__pydantic_extra__", None))
+            except Exception:  # an untyped value is encoded even if its annotations cannot be read
+                return True
     return False
