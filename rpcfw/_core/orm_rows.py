@@ -12,8 +12,10 @@ from typing import Any, NamedTuple
 
 import rpcfw._core.codec  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.codec.send.undeclared import is_untyped
-from rpcfw._core.snapshot import ROW, Found, is_django_model, is_mapped
-from rpcfw._core.tree import Node, Record
+from rpcfw._core.snapshot import ROW, Found, copier_of, is_django_model, is_mapped
+from rpcfw._core.tree import Model, Node, Record, node_of
+from rpcfw._core.tree.classes import reads_input
+from rpcfw._core.tree.traits import has_input_validator_note
 
 
 class SavedRows(NamedTuple):
@@ -52,9 +54,28 @@ def mapped_rows(found: Found) -> list[Any]:
     return [each for each in objects if type(each) in mapped]
 
 
-def has_django_rows(found: Found) -> bool:
-    """Return whether `snapshot` has found a Django row, which may run a query when one of its fields is read."""
-    return "django.db.models" in sys.modules and any(is_django_model(type(each)) for each, _ in found)
+def has_lazy_django_rows(found: Found, declared: object) -> bool:
+    """Return whether `snapshot` has found a Django row that may run a query when it is sent as the declared type."""
+    if "django.db.models" not in sys.modules:
+        return False
+    for cls in filter(is_django_model, {type(each) for each, _ in found}):
+        if node_of(declared).holds(_may_read_any_attribute):
+            return True
+        # A loaded column is in the row's `__dict__`. Deferred columns, relations and properties are not.
+        names = {name for name in copier_of(declared).attributes if hasattr(cls, name)}
+        if any(type(row) is cls and not names <= vars(row).keys() for row, _ in found):
+            return True
+    return False
+
+
+def _may_read_any_attribute(node: Node) -> bool:
+    """Return whether a type has a validator that receives the whole row, or an alias such as `AliasPath`."""
+    if has_input_validator_note(node):
+        return True
+    if not isinstance(node, Model):
+        return False
+    aliases = [field.validation_alias for field in node.cls.model_fields.values()]
+    return reads_input(node.cls) or not all(isinstance(alias, str | None) for alias in aliases)
 
 
 def _states_of(rows: list[Any]) -> list[Any]:

@@ -8,6 +8,7 @@ import pytest
 PROGRAM = """
 import asyncio, sys
 from collections.abc import AsyncIterator
+from unittest import mock
 
 import django, pydantic, rpcfw
 from django.conf import settings
@@ -27,8 +28,29 @@ class View(pydantic.BaseModel, from_attributes=True):
     name: str
     parent: "View | None"
 
+class Name(pydantic.BaseModel, from_attributes=True):
+    name: str
+
+class ByPath(pydantic.BaseModel, from_attributes=True, populate_by_name=True):
+    name: str = pydantic.Field(validation_alias=pydantic.AliasPath("parent", "name"))
+
+class ByValidator(Name):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def of_parent(cls, value):
+        return getattr(value, "parent", value)
+
 @rpcfw.service
 class Files:
+    def loaded(self) -> Name:
+        return self.query()[0]
+
+    def by_path(self) -> ByPath:
+        return self.query()[0]
+
+    def by_validator(self) -> ByValidator:
+        return self.query()[0]
+
     def row(self) -> View:
         return Folder.objects.defer("name").get(name="docs")
 
@@ -56,6 +78,11 @@ async def main(middleware):
         assert await files.query() == [expected]
         assert await files.nested() == {"all": [expected]}
         assert [item async for item in files.stream()] == [expected]
+        assert (await files.by_path()).name == "home"
+        assert (await files.by_validator()).name == "home"
+        with mock.patch("rpcfw._core.results._load_rows") as load_rows:
+            assert await files.loaded() == Name(name="docs")
+        assert not load_rows.called, "a row without lazy fields was converted twice"
 
 with connection.schema_editor() as editor:
     editor.create_model(Folder)
