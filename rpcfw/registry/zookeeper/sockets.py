@@ -46,6 +46,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo 
         self._tls = tls
         self._timeout_s = timeout_s
         self._silence_s = silence_s
+        self._awaits_reply = False
         self._reply_deadline = math.inf
         self._on_failure = on_failure
         # kazoo resolves the host first, so this reason remains only if it never calls `create_connection`.
@@ -79,6 +80,9 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo 
         kazoo only detects silence with pings, and postpones them with each request, including retries.
         """
         if writers:
+            self._awaits_reply = True
+        elif self._awaits_reply:
+            # The time starts after the write, because this thread may have been paused before it.
             self._reply_deadline = min(self._reply_deadline, time.monotonic() + self._silence_s)
         # Between messages, kazoo also waits for its wake-up socket. Its other waits have effective timeouts.
         is_between_messages = len(readers) > 1
@@ -89,6 +93,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo 
         buffered = [link for link in readers if isinstance(link, ssl.SSLSocket) and link.pending()]
         ready: Any = (buffered, [], []) if buffered else super().select(readers, writers, errors, timeout_s)
         if self._socket in ready[0]:
+            self._awaits_reply = False
             self._reply_deadline = math.inf
         elif is_between_messages and time.monotonic() >= self._reply_deadline:
             raise TimeoutError
