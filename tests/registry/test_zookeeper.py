@@ -335,6 +335,7 @@ async def test_a_protected_service_does_not_hide_the_others(patient_place, admin
     assert caplog.text.count("not listing the service 'bank.Ledger'") == 1
 
 
+@pytest.mark.integration
 async def test_a_silent_connection_is_replaced_despite_frequent_requests(zookeeper, chroot, monkeypatch):
     silent = set()
     writers = set()

@@ -205,8 +205,12 @@ async def test_the_process_and_the_servers_limits_are_reported(harness: Harness,
     assert metrics.value("rpcfw_server_connections") == 1
     assert (metrics.value("rpcfw_event_loop_tasks") or 0) >= 1
     assert (metrics.value("rpcfw_gc_pause_seconds_count", cpython_gc_generation="2") or 0) >= 1
-    assert (metrics.value("process_cpu_seconds_total") or 0) > 0
     await until(lambda: metrics.value("rpcfw_event_loop_lag_seconds_count"))
+
+
+@pytest.mark.linux(reason="prometheus_client reads the process metrics from /proc")
+async def test_the_cpu_time_of_the_process_is_reported(metrics: Metrics) -> None:
+    assert (metrics.value("process_cpu_seconds_total") or 0) > 0
 
 
 async def test_opentelemetry_reads_the_same_by_its_own_names(harness: Harness) -> None:
