@@ -73,7 +73,8 @@ def _old_substitute(hint: Any, bindings: Bindings) -> Any:
     is_skipped_class = isinstance(hint, type) and len(parameters) != len(model_parameters(hint))
     if not bindings or not parameters or is_skipped_class:
         return hint
-    return hint[tuple(bindings.get(parameter, parameter) for parameter in parameters)]
+    generic: Any = hint
+    return generic[tuple(bindings.get(parameter, parameter) for parameter in parameters)]
 
 
 def _as_sent(hint: object) -> object:
