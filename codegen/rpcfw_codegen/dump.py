@@ -30,10 +30,10 @@ from rpcfw._core.interface.dependencies import dependencies_of, dependency_of, p
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import checks_of
 from rpcfw._core.interface.implementation import implemented_class_spec
-from rpcfw._core.interface.inspection import allows_stale_stubs
 from rpcfw._core.interface.markers import Guard, Marker, guards_in, is_service
 from rpcfw._core.interface.schema_file import document_of
 from rpcfw._core.interface.spec import ContractMarker
+from rpcfw._core.interface.versions.inspection import allows_stale_stubs
 from rpcfw._core.text.module_files import locate
 from rpcfw._core.tree import Choice, Record, node_of
 from rpcfw.errors import InterfaceError

@@ -15,8 +15,8 @@ from types import FunctionType
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import REQUIRED, MethodSpec, ServiceSpec
 from rpcfw._core.interface.dependencies import warn_once
-from rpcfw._core.interface.inspection import allows_stale_stubs
 from rpcfw._core.interface.spec import Parameter
+from rpcfw._core.interface.versions.inspection import allows_stale_stubs
 from rpcfw.errors import InterfaceError
 
 
