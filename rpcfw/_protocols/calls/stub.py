@@ -276,7 +276,7 @@ class Stub(core.Stub):
             timeout_s = self._default_timeout_s
         deadline = _FOREVER if timeout_s is None else loop.time() + timeout_s
         handler: Handler = self._handler
-        # A call that a handler makes inherits the deadline of the call being served, unless nobody waits for it.
+        # A call that a handler makes inherits the deadline of the call being served, unless it is one-way.
         origin = serving()
         if origin is not None and origin.deadline < deadline and not origin.is_over and not method.oneway:
             return handler(
