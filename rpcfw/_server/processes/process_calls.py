@@ -38,7 +38,7 @@ from rpcfw._server.processes.item_pipe import ItemPipe, send_items
 from rpcfw._server.processes.object_copy import ObjectCopy
 from rpcfw._server.processes.recreated_attributes import MissingAttributes
 from rpcfw._server.processes.source_digests import ModuleDigest, changed_module, sources_of
-from rpcfw._server.processes.worker_state import IN_POOL_CALL, run_start_hooks, start_hooks
+from rpcfw._server.processes.worker_state import IN_POOL_CALL, run_start_hook, start_hooks
 from rpcfw.errors import Code, InterfaceError, Origin, RpcError
 
 logger = get_logger("rpcfw")
@@ -287,7 +287,8 @@ def _restore(target: _CallTarget) -> _Outcome | None:
     _incomplete.pop(target.key, None)
     try:
         instance = target.copy.restore(default)
-        run_start_hooks(instance)
+        for hook in start_hooks(instance):
+            run_start_hook(instance, hook)
     except MissingAttributes as error:
         _incomplete[target.key] = error.args, error.default
         return _Outcome(needs=error.args)

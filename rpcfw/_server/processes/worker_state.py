@@ -61,19 +61,16 @@ def _is_hook(member: object) -> bool:
     return bool(inspect.getattr_static(member, _ATTRIBUTE, None))
 
 
-def run_start_hooks(service: object) -> None:
-    """Run a service's `on_process_start` methods."""
+def run_start_hook(service: object, name: str) -> None:
+    """Run one of a service's `on_process_start` methods."""
     cls = type(service)
-    for name in start_hooks(service):
-        try:
-            getattr(service, name)()
-        except (AttributeError, NotImplementedError, TypeError) as error:
-            # A skeleton does not extend its interface, so a hook from there may lack its attributes, or `super()`.
-            if member_of(cls.__mro__, name):
-                raise
-            warn_once(
-                f"the interface's start hook {name} failed with {error!r}; override it in {cls.__name__}"
-            )
+    try:
+        getattr(service, name)()
+    except (AttributeError, NotImplementedError, TypeError) as error:
+        # A skeleton does not extend its interface, so a hook from there may lack its attributes, or `super()`.
+        if member_of(cls.__mro__, name):
+            raise
+        warn_once(f"the interface's start hook {name} failed with {error!r}; override it in {cls.__name__}")
 
 
 def check_start_hooks(service: object) -> None:
