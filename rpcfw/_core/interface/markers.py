@@ -338,6 +338,12 @@ def is_service(cls: object) -> bool:
     return hasattr(cls, SERVICE_ATTRIBUTE)
 
 
+def service_name_of(cls: object) -> str | None:
+    """Return the name of the service that a class declares or inherits, or None if it has none."""
+    spec = getattr(cls, SERVICE_ATTRIBUTE, None)
+    return spec.name if spec else None
+
+
 def is_served(cls: type) -> bool:
     """Return whether a server has been created for an instance of a class."""
     return cls in _remote
