@@ -184,7 +184,9 @@ def check(old: str, new: str, *, directory: Path | None = None) -> Compatibility
 
 def _shared_files(old: Sources, new: Sources) -> set[str]:
     """Return the contract's files that both versions use, except those that the user specified for both."""
-    specified = {*old["target"]} & {*new["target"]}
+    smaller, larger = sorted([{*old["target"]}, {*new["target"]}], key=len)
+    # If one target is a part of the other, the user is comparing a package with itself.
+    specified = larger if smaller <= larger else smaller & larger
     return ({*old["types"]} & {*new["types"]}) - specified
 
 
