@@ -11,13 +11,15 @@ import itertools
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any
+from typing import Any, Protocol
 
 import pydantic
 
 import rpcfw
 from benchmarks import orders
 from benchmarks.peers.contents import KEPT, ORDER_NUMBER, check_order, order_fields
+from rpcfw.balancer import IpHash
+from rpcfw.router import PreferZone
 
 IN_FLIGHT = 64
 Calls = Sequence[Callable[[], Awaitable[object]]]
@@ -139,6 +141,25 @@ def _native(observers: Observers = list, service: Callable[[], object] = orders.
             yield [fail if service is _Failing else get_order] * IN_FLIGHT
 
     return Counted(lambda: _serving(service(), observers=observers()), calling)
+
+
+@rpcfw.service("bench.Orders")
+class _OrdersWithDefault(Protocol):
+    @rpcfw.idempotent
+    async def get_order(self, order_id: int = ORDER_NUMBER) -> orders.Order: ...
+
+
+def _called_with(*arguments: int, client: Callable[[], dict[str, Any]] = dict, **named: int) -> Counted:
+    """Return the native call with these arguments. `client` returns options for `rpcfw.connect`."""
+
+    @contextlib.asynccontextmanager
+    async def calling(*addresses: str) -> AsyncIterator[Calls]:
+        urls = [f"tcp://{address}?zone=eu" for address in addresses]
+        async with rpcfw.connect(*urls, **client()) as connected:
+            stub = connected.stub(_OrdersWithDefault)
+            yield [functools.partial(stub.get_order, *arguments, **named)] * IN_FLIGHT
+
+    return Counted(lambda: _serving(orders.OrderBook()), calling)
 
 
 @rpcfw.service("bench.Events")
@@ -335,6 +356,16 @@ def _production_of(cart_type: Any, **fields: object) -> Counted:
 
 CALLS = {
     "native": _native(),
+    "keyword": _called_with(order_id=ORDER_NUMBER),
+    "default-argument": _called_with(),
+    "cluster": _called_with(ORDER_NUMBER),
+    "cluster-ip-hash": _called_with(ORDER_NUMBER, client=lambda: {"balancer": IpHash()}),
+    "cluster-router": _called_with(
+        ORDER_NUMBER, client=lambda: {"cluster": rpcfw.ClusterOptions(routers=[PreferZone("eu")])}
+    ),
+    "cluster-pool": _called_with(
+        ORDER_NUMBER, client=lambda: {"options": rpcfw.ConnectionOptions(pool_size=2)}
+    ),
     "native-metrics": _native(_metrics),
     "suspending": _native(service=_Suspending),
     "failing": _native(service=_Failing),

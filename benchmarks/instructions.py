@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 _IN_FLIGHT = 64
+_CLUSTER_NODES = 3
 _COLLECTED = re.compile(r"Collected : (\d+)")
 _VALGRIND = ("valgrind", "--tool=callgrind", "--instr-atstart=no")
 _PATIENCE = (
@@ -58,6 +59,12 @@ class Row:
 ROWS = {
     "native-server": Row("native", "server"),
     "native-client": Row("native", "client"),
+    "keyword": Row("keyword", "client", None, "ratio", "native"),
+    "default-argument": Row("default-argument", "client", None, "ratio", "native"),
+    "cluster": Row("cluster", "client", None, "ratio", "native"),
+    "cluster-ip-hash": Row("cluster-ip-hash", "client", None, "ratio", "native"),
+    "cluster-router": Row("cluster-router", "client", None, "ratio", "native"),
+    "cluster-pool": Row("cluster-pool", "client", None, "ratio", "native"),
     "metrics-server": Row("native-metrics", "server"),
     "metrics-client": Row("native-metrics", "client"),
     "answered-server": Row("answered", "server"),
@@ -153,6 +160,8 @@ def measure(call: str, side: str, chosen: argparse.Namespace) -> float:
     profile = chosen.profile.resolve() / f"{call}.{side}" if chosen.profile else Path(os.devnull)
     # With several servers, a counted one would be the slowest, and get hardly any calls.
     nodes = chosen.nodes if side == "client" and call.startswith("native") else 1
+    if call.startswith("cluster"):
+        nodes = _CLUSTER_NODES
     servers = [Side(tree, "serve", call, profile=profile if side == "server" else None) for _ in range(nodes)]
     addresses = [server.said for server in servers]
     client = Side(tree, "call", call, str(calls), *addresses, profile=profile if side == "client" else None)
