@@ -46,6 +46,25 @@ def test_removing_a_node_moves_only_its_keys() -> None:
     assert all(old is new for old, new in zip(before, after, strict=True) if old is not nodes[4])
 
 
+def test_a_repeated_key_follows_the_load_and_the_list_of_nodes() -> None:
+    nodes, balancer = many(3), new()
+    first = balancer.pick(nodes, KEYS[0])
+    second = balancer.pick([node for node in nodes if node is not first], KEYS[0])
+    assert second is not first
+    first.in_flight = 100
+    assert balancer.pick(nodes, KEYS[0]) is second
+    first.in_flight = 0
+    assert balancer.pick(nodes, KEYS[0]) is first
+
+
+def test_a_key_function_may_reuse_its_buffer() -> None:
+    nodes, buffer = many(10), bytearray(1)
+    reusing, copying = ConsistentHash(lambda call: buffer), ConsistentHash(lambda call: bytes(buffer))
+    for number in range(20):
+        buffer[0] = number
+        assert reusing.pick(nodes, PLAIN) is copying.pick(nodes, PLAIN)
+
+
 def test_keys_are_spread_evenly() -> None:
     counts = Counter(places(many(20)))
     assert all(abs(count - 500) < 4.5 * math.sqrt(500) for count in counts.values())
