@@ -38,7 +38,10 @@ class CallQueue:
     @property
     def free(self) -> int:
         """The number of calls that can start without waiting."""
-        return 0 if self._waiting else max(0, self._free_slots())
+        if self._waiting:
+            return 0
+        slots = self._free_slots()
+        return slots if slots > 0 else 0  # faster than `max`, and gRPC asks for every call
 
     async def turn(self, call: Call) -> bool:
         """Wait in the queue until the connection can accept another call.
