@@ -194,17 +194,18 @@ class NodeSelector:
     ) -> Sequence[Node]:
         """Apply the routers. `partly_open` has the addresses that only the called method's breaker has excluded."""
         for router in self._routers:
-            name = type(router).__name__
             # One failing method must not cost a session its state, so only this call leaves the session's node.
             if partly_open and isinstance(router, Sticky) and router._assigned_address(call) in partly_open:
                 continue
             routed: Sequence[Any] = router.route(nodes, call)
             if call.route is not None and len(routed) != len(nodes):
+                name = type(router).__name__
                 left = ", ".join(node.address for node in routed) or "none"
                 call.route.note(now, "router", f"{name} selected {len(routed)} of {len(nodes)} nodes: {left}")
             if not routed:
                 raise unavailable(
-                    f"{name} excludes all {len(nodes)} nodes of {self._service} for {call.method.path}; "
+                    f"{type(router).__name__} excludes all {len(nodes)} nodes of {self._service} "
+                    f"for {call.method.path}; "
                     "check that the router's settings match the labels and versions of the nodes",
                     {},
                 )

@@ -129,7 +129,7 @@ class Cluster(RetryableHandler):
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
         """Send a call to a server, applying routers, circuit breakers and redirects."""
-        # Simple unary calls skip these steps. This method handles streaming calls, calls that have a `CallRoute`, and
+        # Most unary calls use `fast_path` instead. This method handles streaming calls, calls that have a `CallRoute`, and
         # calls that must wait for an available node.
         service, route = call.method.service, call.route
         pool = self._pools.get(service) or self._open(service)
@@ -152,6 +152,12 @@ class Cluster(RetryableHandler):
             for service, pool in self._pools.items():
                 pool.update(Registration(service, endpoint, version="") for endpoint in members.endpoints)
         return await self.watch(call.method.service).call_with_routing(call, recover)
+
+    def call_elsewhere(self, node: Node, call: Call, recover: Recover | None) -> Awaitable[Any]:
+        """Resend a call whose node lacks the method."""
+        if (pool := self._pools.get(call.method.service)) is not None:
+            pool.record_missing_method(node, call)
+        return self.call_with_routing(call, recover)
 
     def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
         """Select a node again and resend a call that was never sent, or whose node stopped responding."""

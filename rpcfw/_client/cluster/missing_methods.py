@@ -14,6 +14,10 @@ from rpcfw.middleware.repeated_streams import RepeatableSource
 class MissingMethods(dict[str, set[str]]):
     """The addresses of the nodes that have rejected each method, by method path."""
 
+    def add(self, path: str, address: str) -> None:
+        """Record that a node has rejected a method."""
+        self.setdefault(path, set()).add(address)
+
     def forget(self, address: str) -> None:
         """Discard a node's entries after its connection has ended, because the next server may have other methods."""
         for path, addresses in list(self.items()):
@@ -49,7 +53,7 @@ class Reroute:
         # call's local check runs before the stream is read, so a later local error says nothing about this node.
         if was_stream_read and error.origin is not Origin.REMOTE:
             return None
-        self._missing.setdefault(call.method.path, set()).add(self._node.address)
+        self._missing.add(call.method.path, self._node.address)
         if was_stream_read or (call.route is not None and call.route.pinned is not None):
             return None
         if call.route is not None:

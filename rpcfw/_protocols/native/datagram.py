@@ -78,8 +78,6 @@ class DatagramChannel(RetryableHandler):
         self.endpoint = endpoint
         # This stays 0, because a call ends as soon as its datagram is sent.
         self.in_flight = 0
-        # In a `Channel`, `sole` is the only open connection. None keeps calls off the cluster's fast path.
-        self.sole = None
         self._link: DatagramLink | None = None
         self._loop: asyncio.AbstractEventLoop  # set together with `_link`
         self._prefixes: dict[MethodSpec, _Prefix] = {}  # from the last call of each method

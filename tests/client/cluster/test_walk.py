@@ -58,6 +58,9 @@ class FakePeer:
         self.context = contextvars.Context()
         self.open: list[asyncio.Future[str]] = []
 
+    def next_if_filled(self) -> None:
+        """It has no connections."""
+
     async def handler(self, call: Call) -> str:
         """A call that lasts until the walk ends it."""
         assert self.up, f"a call was given to {self.address}, which is known to be gone"

@@ -194,6 +194,10 @@ class Channel(Pool, RetryableHandler):
             await asyncio.wait([self._fill_task])
         return self._next() if self._ready else await self._connector.connect()
 
+    def next_if_filled(self) -> PooledConnection | None:
+        """Return the connection for the next call, or None if `attempt` may have to open more connections."""
+        return self._next() if len(self._ready) >= self._pool_size else None
+
     def _next(self) -> PooledConnection:
         """Return the next connection in round-robin order. If it is at its call limit, return the least busy one."""
         ready = self._ready
