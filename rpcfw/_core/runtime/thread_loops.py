@@ -1,0 +1,106 @@
+"""Creates the event loops that the blocking client and server run in their background threads.
+
+uvloop is faster than asyncio's loop, but bypasses the standard library, including a program's patches to it.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import inspect
+import os
+import socket
+import time
+from typing import Any
+
+from rpcfw._core.runtime.running_loop import running_loop
+
+
+def new_server_loop() -> asyncio.AbstractEventLoop:
+    """Create the loop of a blocking server."""
+    if _threads_are_greenlets():
+        return _new_greenlet_loop()
+    return _new_uvloop() or asyncio.new_event_loop()
+
+
+def new_client_loop() -> asyncio.AbstractEventLoop:
+    """Create the loop of a blocking client. It is a uvloop, unless the program depends on asyncio's choice."""
+    if _threads_are_greenlets():
+        return _new_greenlet_loop()
+    if _is_asyncio_customized() or _is_io_patched():
+        return asyncio.new_event_loop()
+    loop = _new_uvloop()
+    if loop is None:
+        return asyncio.new_event_loop()
+    adjusted: Any = loop
+    # uvloop's clock stands still while its thread waits for the GIL, which would shorten the next call's timeout.
+    adjusted.time = time.monotonic
+    adjusted.getaddrinfo = _getaddrinfo
+    return loop
+
+
+async def _getaddrinfo(  # the signature of `loop.getaddrinfo`
+    host: str | None,
+    port: str | int | None,
+    *,
+    family: int = 0,
+    type: int = 0,
+    proto: int = 0,
+    flags: int = 0,
+) -> object:
+    """Resolve a name as asyncio does, with `socket.getaddrinfo`, which DNS caches and tests replace."""
+    loop = asyncio.get_running_loop()
+    return await loop.run_in_executor(None, socket.getaddrinfo, host, port, family, type, proto, flags)
+
+
+def _new_uvloop() -> asyncio.AbstractEventLoop | None:
+    """Create a uvloop, or return None if this process cannot use one."""
+    try:
+        import uvloop
+    except ImportError:
+        return None
+    # If a standard stream is closed, the loop would get its number, and libuv aborts when it closes such a descriptor.
+    try:
+        for descriptor in (0, 1, 2):
+            os.fstat(descriptor)
+    except OSError:
+        return None
+    return uvloop.new_event_loop()
+
+
+def _new_greenlet_loop() -> asyncio.AbstractEventLoop:
+    """Create a loop that lets other greenlets run while it waits. uvloop would block them forever."""
+    if running_loop() is not None and not _allows_nested_loops():
+        raise RuntimeError(
+            "gevent or eventlet has patched threading, so only one event loop can run, and one is already running; "
+            "share one blocking client, and run a server in its own process"
+        )
+    return asyncio.new_event_loop()
+
+
+def _threads_are_greenlets() -> bool:
+    """Return whether gevent or eventlet has patched threading."""
+    # Debuggers and profilers wrap the function that starts threads, but have no reason to replace this one.
+    return not inspect.isbuiltin(_thread.get_ident)
+
+
+def _allows_nested_loops() -> bool:
+    return hasattr(asyncio, "_nest_patched")  # set by nest_asyncio
+
+
+def _is_asyncio_customized() -> bool:
+    """Return whether the program has its own event loop policy, or uses nest_asyncio."""
+    # `asyncio.get_event_loop_policy` warns on Python 3.14 and later.
+    policy: object = getattr(asyncio.events, "_event_loop_policy", None)
+    is_default = policy is None or type(policy).__module__.startswith("asyncio.")
+    return not is_default or _allows_nested_loops()
+
+
+def _is_io_patched() -> bool:
+    """Return whether sockets or the clock have been replaced, for example by a SOCKS proxy or a test."""
+    connect = getattr(socket.socket, "connect", None)  # the replacement may be a function
+    return not (
+        socket.socket.__module__ == "socket"
+        and inspect.ismethoddescriptor(connect)
+        and inspect.isbuiltin(time.monotonic)
+    )
