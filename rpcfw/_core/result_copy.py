@@ -20,7 +20,7 @@ from rpcfw._core.codec.common.arrays import receiving_arrays
 from rpcfw._core.codec.common.packing import encode_value
 from rpcfw._core.codec.plan import in_one_buffer
 from rpcfw._core.codec.send.json import with_declared_scalars, with_untyped_json
-from rpcfw._core.codec.send.undeclared import MessageReplacer, is_untyped
+from rpcfw._core.codec.send.undeclared import MessageReplacer, is_untyped, may_hold_untyped_messages
 from rpcfw._core.hints import SETS
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Node, PydanticClass, Record, node_of, per_node
@@ -86,6 +86,9 @@ def encode_copy_for_json(declared: Any, result: Any, copy: bytes) -> bytes:
     if not node.holds(is_untyped):
         return b""
     try:
+        result = with_declared_scalars(node)(result)
+        if not may_hold_untyped_messages(node, result):
+            return b""
         for_json = encode_copy(declared, with_untyped_json(node)(result))
     except Exception:  # the reply reports a value that has no JSON
         return b""

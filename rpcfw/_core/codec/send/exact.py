@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
+import operator
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias
 
 from rpcfw._core.codec.common.functions import Convert
@@ -68,13 +70,17 @@ def _is_exact(expected: Expected, value: Any) -> bool:
     kind, details = rule
     if kind == FEW_ITEMS and len(value) > FEW:
         return False
-    if type(value) in (dict, set):  # another thread may resize it
+    if kind == VALUES:
+        value = [*value.values()]  # another thread may resize it
+    elif cls is dict or cls is set:
         value = value.copy()
     if kind == ENTRIES:
         keys, values = details
         return all(_is_exact(keys, key) and _is_exact(values, part) for key, part in value.items())
     if kind in (ITEMS, FEW_ITEMS, VALUES):
-        for part in value.values() if kind == VALUES else value:  # noqa: SIM110  # a generator is slower
+        if len(value) > FEW and _are_flat_and_exact(details, [*value]):
+            return True
+        for part in value:  # noqa: SIM110  # a generator is slower
             if not _is_exact(details, part):
                 return False
         return True
@@ -87,6 +93,41 @@ def _is_exact(expected: Expected, value: Any) -> bool:
             name in value.__dict__ and _is_exact(inner, value.__dict__[name]) for name, inner in details
         )
     return _has_exact_attributes(details, value)
+
+
+def _are_flat_and_exact(expected: Expected, values: list[Any]) -> bool:
+    """Test many scalars, or many rows of scalars, without a loop in Python. If this fails, they may still be exact."""
+    if expected is None:
+        return True
+    cls = type(values[0])
+    rule = expected.get(cls, never)
+    if rule is None:
+        return _all_have_class(cls, values) or _pass_by_class(expected, values)
+    if not isinstance(rule, tuple) or rule[0] not in (ITEMS, VALUES, POSITIONS):
+        return False
+    if not _all_have_class(cls, values):
+        return False
+    kind, details = rule
+    try:
+        if kind == POSITIONS:
+            columns = (map(operator.itemgetter(place), values) for place in range(len(details)))
+            return set(map(len, values)) == {len(details)} and all(map(_pass_by_class, details, columns))
+        rows = map(cls.values, values) if kind == VALUES else values
+        return _pass_by_class(details, itertools.chain.from_iterable(rows))
+    except (IndexError, RuntimeError):  # another thread has resized a row
+        return False
+
+
+def _all_have_class(cls: type, values: list[Any]) -> bool:
+    return operator.countOf(map(type, values), cls) == len(values)
+
+
+def _pass_by_class(expected: Expected, values: Iterable[object]) -> bool:
+    """Return whether all values have classes that are expected without a further condition."""
+    if expected is None:
+        return True
+    other = expected.get(OTHER_CLASSES, never)
+    return all(expected.get(cls, other) is None for cls in set(map(type, values)))
 
 
 def _has_exact_attributes(attributes: list[tuple[str, Expected]], value: object) -> bool:

@@ -179,8 +179,11 @@ def with_declared_scalars(node: Node) -> Convert:
 
 @per_node
 def with_untyped_json(node: Node) -> Convert:
-    """Return a function that replaces the messages in the untyped parts of a value with the data of their JSON."""
-    return then(with_declared_scalars(node), MessageReplacer(_parsed, _parsed_by_pydantic).of(node))
+    """Return a function that replaces the messages in the untyped parts of a value with the data of their JSON.
+
+    The value must be a result of `with_declared_scalars`.
+    """
+    return MessageReplacer(_parsed, _parsed_by_pydantic).of(node)
 
 
 def _parsed_by_pydantic(message: object) -> object:

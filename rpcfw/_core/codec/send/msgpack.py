@@ -42,7 +42,7 @@ from rpcfw._core.codec.send.exact import (
     is_exact,
     never,
 )
-from rpcfw._core.codec.send.numbers import expected_numbers, numbers_fixer
+from rpcfw._core.codec.send.numbers import expected_numbers, numbers_fixer, unchanged_numbers
 from rpcfw._core.codec.send.records import (
     fields_reader,
     has_serializer_methods,
@@ -154,6 +154,8 @@ class Reducer(Walker, Policy):
 
         def build() -> Convert:
             reduce = self.always(node)
+            if self.converts_numbers and node.holds(_is_plain_row, Reach.OUTSIDE_CLASSES):
+                reduce = if_exact(expectation(node, _UnchangedNumbers(self)), same, reduce)
 
             def unless_scalar(value: object) -> object:
                 return value if isinstance(value, _SCALAR_CLASSES) else reduce(value)
@@ -573,6 +575,47 @@ class Reducer(Walker, Policy):
             return packed | kept
 
         return pack_all
+
+
+@dataclasses.dataclass(frozen=True)
+class _UnchangedNumbers(Policy):
+    """Expects the same as a reducer, but with `unchanged_numbers` in TypedDicts and next to instances.
+
+    Otherwise, an `IntEnum` in each row would cause all rows to be copied.
+    """
+
+    reducer: Reducer
+
+    def is_open(self, node: Node) -> bool:
+        return self.reducer.is_open(node)
+
+    def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
+        expected = self.reducer.expected(node) or {}
+        if not expected or expected.get(dict) is never or len(node.members) > 1:
+            return
+        of = functools.partial(self._expected_part, builder)
+        if isinstance(node, Items | Positions | Entries):
+            fill_collection(rules, node, of)
+        elif isinstance(node, Union):
+            super().fill(rules, node, builder)
+        elif isinstance(node, Record) and node.class_kind == "typed dict":
+            fields: Rules = {}
+            names = [field.name for field in node.fields]
+            # A reduced dict has its keys in the declared order.
+            rules[dict] = lambda value: [*value] == names and is_exact(fields, value)
+            fill_record(fields, node, lambda field: of(field.node))
+        else:
+            rules |= expected
+
+    def _expected_part(self, builder: Builder, node: Node) -> Expected:
+        if self.reducer.may_change(node):
+            return builder.of(node, self)
+        return unchanged_numbers(node) or self.reducer.expected(node)
+
+
+def _is_plain_row(node: Node) -> bool:
+    """Return whether a type is a TypedDict, or a tuple of a fixed length."""
+    return isinstance(node, Positions) or (isinstance(node, Record) and node.class_kind == "typed dict")
 
 
 def _serializes_iterables(node: Record) -> bool:

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import enum
 import functools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import msgspec
@@ -22,13 +23,18 @@ from rpcfw._core.codec.send.exact import (
     OTHER_CLASSES,
     STORED,
     VALUES,
+    Builder,
+    Policy,
     Rule,
     Rules,
+    expectation,
     is_exact,
+    never,
 )
-from rpcfw._core.hints import UnresolvedAnnotation
+from rpcfw._core.hints import SETS, UnresolvedAnnotation
 from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree import Anything, Model, Node, PydanticClass, Record, node_of
+from rpcfw._core.tree.built_ins import built_in_converter
 from rpcfw._core.tree.classes import per_class
 from rpcfw._core.tree.traits import is_encoded, is_table
 
@@ -65,6 +71,17 @@ def declared_rules(rules: Rules) -> Rules:
     other = rules.get(OTHER_CLASSES)
     added = other.added if isinstance(other, _FirstUse) else set()
     return {cls: rule for cls, rule in rules.copy().items() if cls not in added}
+
+
+def collection_base(cls: type) -> type | None:
+    """Return the built-in base of a class such as `Counter`, if encoders find the same items in it as a loop does."""
+    if issubclass(cls, enum.Enum) or class_kind_of(cls) not in ("", "named tuple"):
+        return None
+    for base in (dict, list, tuple, set, frozenset):
+        if issubclass(cls, base):
+            readers = [name for name in ("__iter__", "__len__", "items", "values") if hasattr(base, name)]
+            return base if all(getattr(cls, name) is getattr(base, name) for name in readers) else None
+    return None
 
 
 def is_untyped(node: Node) -> bool:
@@ -148,6 +165,56 @@ fill_on_first_use(_LOADING, functools.partial(_row_rule, _LOADING))
 
 
 # Copies
+
+
+def may_hold_untyped_messages(node: Node, value: object) -> bool:
+    """Return whether `MessageReplacer` may find a message in a value. The test is much cheaper than the copy."""
+    return not is_exact(expectation(node, _WithoutMessages()), value)
+
+
+def _rule_without_messages(cls: type) -> Rule:
+    if base := collection_base(cls):
+        return (VALUES if base is dict else ITEMS), _WITHOUT_MESSAGES
+    if issubclass(cls, dict | list | tuple | set | frozenset) or class_kind_of(cls):
+        return never
+    if issubclass(cls, str | bytes | bytearray | memoryview) or not issubclass(cls, Collection):
+        return None
+    # Another collection, such as a deque, may take the place of a `list[Any]` or a `dict[str, Any]`.
+    if issubclass(cls, Mapping):
+        return lambda value: is_exact(_WITHOUT_MESSAGES, list(value.values()))
+    return (ITEMS, _WITHOUT_MESSAGES) if built_in_converter(cls) is list else never
+
+
+def _is_untyped_set(node: Node) -> bool:
+    return node.cls in SETS and node.holds(is_untyped)
+
+
+_WITHOUT_MESSAGES: Rules = {}
+fill_on_first_use(_WITHOUT_MESSAGES, _rule_without_messages)
+
+
+@dataclasses.dataclass(frozen=True)
+class _WithoutMessages(Policy):
+    """Expects that the untyped parts of a value contain no messages."""
+
+    def is_open(self, node: Node) -> bool:
+        return not node.holds(is_untyped)
+
+    def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
+        if node.holds(_is_untyped_set):  # the copy would also remove the duplicates from a list
+            return
+        if not node.holds(Record) or len(node.members) > 1:
+            fill_on_first_use(rules, _rule_without_messages)
+        elif isinstance(node, Record) and node.class_kind != "typed dict":
+            # Unlike the default rule, this one covers excluded and extra fields.
+            attributes: list[tuple[str, Rules | None]] = []
+            rules[node.cls] = (ATTRIBUTES, attributes)
+            untyped = [field for field in node.fields if not self.is_open(field.node)]
+            attributes += [(sys.intern(field.attribute), builder.of(field.node, self)) for field in untyped]
+            if is_untyped(node):
+                attributes.append(("__pydantic_extra__", _WITHOUT_MESSAGES))
+        else:
+            super().fill(rules, node, builder)
 
 
 @dataclasses.dataclass(frozen=True)
