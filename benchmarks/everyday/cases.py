@@ -27,6 +27,12 @@ class Work(enum.StrEnum):
     SUBCLASSES = "subclasses"
     ENVELOPE = "envelope"
     PAGE = "page"
+    TUPLES = "tuples"
+    NAMED = "named"
+    ENUMS = "enums"
+    COUNTERS = "counters"
+    FLOATS = "floats"
+    LINES = "lines"
 
 
 class Feature(enum.StrEnum):
@@ -39,16 +45,20 @@ class Feature(enum.StrEnum):
     SYNC = "sync"
     MIDDLEWARE = "middleware"
     BATCH = "batch"
+    TYPED = "typed"
+    UNTYPED = "untyped"
+    IDEMPOTENCY = "idempotency"
     TOGETHER = "together"
 
 
 class Section(enum.StrEnum):
-    """A table of the report: rows without features, with one each, with three together, or with other shapes."""
+    """A table of the report: rows without features, with one or three, with other shapes, or without models."""
 
     PLAIN = "plain"
     FEATURES = "features"
     TOGETHER = "together"
     SHAPES = "shapes"
+    VALUES = "values"
 
 
 ROW_KINDS = {
@@ -61,6 +71,14 @@ _SHAPE_TITLES = {
     Work.SUBCLASSES: "Instances of a subclass",
     Work.ENVELOPE: "Models in an untyped dict, with yield",
     Work.PAGE: "SQLAlchemy rows in a dict for a model, with yield",
+}
+_VALUE_TITLES = {
+    Work.TUPLES: "SQLAlchemy rows for tuples",
+    Work.NAMED: "Named tuples for tuples",
+    Work.ENUMS: "IntEnum members for ints",
+    Work.COUNTERS: "Counters in a dict",
+    Work.FLOATS: "Floats",
+    Work.LINES: "Dicts in an untyped dict",
 }
 _FEATURE_TITLES = {
     Feature.YIELD: "Dependency with yield",
@@ -103,6 +121,8 @@ class Case:
                 return f"Streamed models: {self.size:,}"
             case Work.NEW:
                 return f"New models: {self.size:,}"
+            case work if work in _VALUE_TITLES:
+                return f"{_VALUE_TITLES[work]}: {self.size:,}"
             case work if work in _SHAPE_TITLES:
                 return f"{_SHAPE_TITLES[work]}: {self.size:,}"
             case _:
@@ -146,6 +166,10 @@ _TOGETHER = (
     Pairing("JSON", "json", _JSON_FEATURES, "FastAPI", _FASTAPI_FEATURES, 1.0),
     Pairing("Native", "native", _NATIVE_FEATURES, "FastAPI", _FASTAPI_FEATURES, 1.0),
 )
+_TYPED = Pairing(
+    "Native", "native", _NATIVE_FEATURES, "declared as Any", _NATIVE_FEATURES, 2.0, Feature.UNTYPED
+)
+_KEYED = Pairing("JSON", "json", _JSON_FEATURES, "no idempotency key", _JSON_FEATURES, None, Feature.TYPED)
 
 RESULTS = [Case(kind, size) for kind in ROW_KINDS for size in SIZES]
 CALLS = [*RESULTS, Case(Work.REQUEST)]
@@ -170,6 +194,8 @@ class Row:
         """The table that contains this row."""
         if self.case.work in _SHAPE_TITLES:
             return Section.SHAPES
+        if self.case.work in _VALUE_TITLES:
+            return Section.VALUES
         match self.case.feature:
             case Feature.NONE:
                 return Section.PLAIN
@@ -236,6 +262,9 @@ def _all_rows() -> list[Row]:
     together = [dataclasses.replace(case, feature=Feature.TOGETHER) for case in RESULTS]
     rows += [Row(pairing, case) for pairing in _TOGETHER for case in together]
     rows += [Row(_SHAPES, Case(work, max(SIZES))) for work in _SHAPE_TITLES]
+    numbers = [work for work in _VALUE_TITLES if work is not Work.LINES]
+    rows += [Row(_TYPED, Case(work, max(SIZES), Feature.TYPED)) for work in numbers]
+    rows.append(Row(_KEYED, Case(Work.LINES, max(SIZES), Feature.IDEMPOTENCY)))
     return rows
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+import uuid
 from collections.abc import AsyncIterator
 
 import aiohttp
 import grpc
 
 from benchmarks.everyday import messages, orders, tokens
-from benchmarks.everyday.cases import Case, Work
+from benchmarks.everyday.cases import Case, Feature, Work
 from benchmarks.everyday.messages import orders_pb2, orders_pb2_grpc
 from benchmarks.everyday.subject import Caller
 
@@ -34,9 +35,16 @@ async def over_http(address: str, case: Case) -> AsyncIterator[Caller]:
             async with session.get(f"/{case.work}?limit={case.size}") as reply:
                 return await reply.read()
 
+        async def post_lines() -> bytes:
+            key = {"idempotency-key": str(uuid.uuid4())} if case.feature is Feature.IDEMPOTENCY else {}
+            async with session.post("/lines", json={}, headers=key) as reply:
+                return await reply.read()
+
         if case.work is Work.REQUEST:
             body = orders.ORDER_LIST.dump_json(orders.large_request())
             yield Caller(functools.partial(submit, body), int)
+        elif case.work is Work.LINES:
+            yield Caller(post_lines, json.loads)
         elif case.work is Work.STREAM:
             yield Caller(list_orders, _lines_to_models)
         elif case.work in (Work.ENVELOPE, Work.PAGE):

@@ -1,7 +1,7 @@
 """The service in rpcfw, with one server for each `Feature`.
 
 The servers share a process, so that a call and its baseline also share their memory layout and their source data.
-Each service has the name of `on_rpcfw.Orders` and some of its methods, so that the same clients can call it.
+Each service here has the name of `on_rpcfw.Orders` and some of its methods, so that the same clients can call it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,15 @@ from sqlalchemy.ext.asyncio import AsyncSession
 import rpcfw
 from benchmarks.everyday import clients, tokens
 from benchmarks.everyday.cases import Case, Feature
-from benchmarks.everyday.on_rpcfw import PACKAGES, SERVICE_NAME, Orders, over_native, yield_value
+from benchmarks.everyday.on_rpcfw import (
+    PACKAGES,
+    SERVICE_NAME,
+    Orders,
+    TypedValues,
+    UntypedValues,
+    over_native,
+    yield_value,
+)
 from benchmarks.everyday.orders import (
     DATACLASSES,
     DICTS,
@@ -34,7 +42,7 @@ from benchmarks.everyday.orders import (
 from benchmarks.everyday.subject import Caller, Calling, EverydaySubject
 from rpcfw.auth import JwtTokens, Login
 from rpcfw.http import Http
-from rpcfw.middleware import around
+from rpcfw.middleware import IdempotencyCache, around
 
 TOTAL_S: collections.defaultdict[str, float] = collections.defaultdict(float)
 """The time spent in each method."""
@@ -154,6 +162,9 @@ def _applications() -> dict[Feature, tuple[object, list[rpcfw.Middleware]]]:
         Feature.SYNC: (SyncOrders(), []),
         Feature.MIDDLEWARE: (Orders(), [time_and_hold_result]),
         Feature.BATCH: (BatchedOrders(), []),
+        Feature.TYPED: (TypedValues(), []),
+        Feature.UNTYPED: (UntypedValues(), []),
+        Feature.IDEMPOTENCY: (TypedValues(), [IdempotencyCache()]),
         Feature.TOGETHER: (OrdersWithSession(), [time_whole_call, Login(authenticator)]),
     }
 

@@ -26,6 +26,7 @@ from benchmarks.everyday.orders import (
     new_models,
 )
 from benchmarks.everyday.subject import Caller, EverydaySubject
+from benchmarks.everyday.values import VALUES
 from rpcfw.auth import BearerToken
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
@@ -84,6 +85,50 @@ class Orders:
         return checksum(orders)
 
 
+@rpcfw.service("everyday.Values")
+class TypedValues:
+    """Results without models. The server checks that their numbers have the declared classes."""
+
+    async def tuples(self) -> list[tuple[int, float]]:
+        return VALUES[Work.TUPLES]
+
+    async def named(self) -> list[tuple[int, float]]:
+        return VALUES[Work.NAMED]
+
+    async def enums(self) -> list[int]:
+        return VALUES[Work.ENUMS]
+
+    async def counters(self) -> dict[str, dict[str, int]]:
+        return VALUES[Work.COUNTERS]
+
+    async def floats(self) -> list[float]:
+        return VALUES[Work.FLOATS]
+
+    @rpcfw.http.post("/lines")
+    async def lines(self) -> dict[str, Any]:
+        return VALUES[Work.LINES]
+
+
+@rpcfw.service("everyday.Values")
+class UntypedValues:
+    """The results of `TypedValues`, which the server sends without a check."""
+
+    async def tuples(self) -> Any:
+        return VALUES[Work.TUPLES]
+
+    async def named(self) -> Any:
+        return VALUES[Work.NAMED]
+
+    async def enums(self) -> Any:
+        return VALUES[Work.ENUMS]
+
+    async def counters(self) -> Any:
+        return VALUES[Work.COUNTERS]
+
+    async def floats(self) -> Any:
+        return VALUES[Work.FLOATS]
+
+
 @contextlib.asynccontextmanager
 async def serving(*protocol_types: type[Http | Grpc]) -> AsyncIterator[str]:
     """Run a server with the native protocol and these others, and yield its host and port."""
@@ -105,6 +150,8 @@ async def over_native(address: str, case: Case) -> AsyncIterator[Caller]:
 
         if case.work is Work.REQUEST:
             yield Caller(functools.partial(stub.submit, large_request()), int)
+        elif case.work in VALUES:
+            yield Caller(getattr(client.stub(TypedValues), case.work), lambda reply: reply)
         elif case.work is Work.STREAM:
             yield Caller(read_stream, list)
         else:

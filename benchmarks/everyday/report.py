@@ -16,6 +16,7 @@ _TITLES = {
     Section.FEATURES: "Server CPU time in microseconds per call, with and without a feature",
     Section.TOGETHER: "Server CPU time in microseconds per call, with a session, a middleware and a JWT",
     Section.SHAPES: "Server CPU time in microseconds per call, for subclasses and envelopes",
+    Section.VALUES: "Server CPU time in microseconds per call, for results without models",
 }
 _VERDICTS = {True: "met", False: "missed", None: ""}
 

@@ -13,10 +13,11 @@ import uvloop
 from benchmarks.drive import Meter
 from benchmarks.everyday import orders
 from benchmarks.everyday.cases import Case, Work
+from benchmarks.everyday.values import VALUES
 from benchmarks.subject import Sample, Subject, Task, Workload
 
-Answer = list[orders.Order] | int
-"""The content of a reply: the orders of a result, or the checksum of the large request."""
+Answer = list[Any] | dict[str, Any] | int
+"""The content of a reply: the orders of a result, one of the `VALUES`, or the checksum of the large request."""
 
 _MIN_CALLS = 3
 
@@ -35,7 +36,9 @@ Calling = Callable[[str, Case], AbstractAsyncContextManager[Caller]]
 
 def check(case: Case, answer: Answer) -> None:
     """Raise ValueError unless the answer matches the source data, and therefore the answers of all other servers."""
-    if isinstance(answer, int) or case.work is Work.REQUEST:
+    if case.work in VALUES:
+        is_equal = answer == VALUES[case.work]
+    elif isinstance(answer, int) or case.work is Work.REQUEST:
         is_equal = answer == orders.checksum(orders.large_request())
     else:
         # Unlike ==, the JSON form distinguishes 19.90 from 19.9.

@@ -79,7 +79,16 @@ def test_features_selects_their_rows_and_a_row_without_a_goal_does_not_fail(monk
     saved = tmp_path / "results.json"
     assert everyday.main(["--features", "--json", str(saved)]) == 0
     rows = json.loads(saved.read_text())["rows"]
-    assert {row["feature"] for row in rows} == {"yield", "around", "sync", "middleware", "batch", "together"}
+    assert {row["feature"] for row in rows} == {
+        "yield",
+        "around",
+        "sync",
+        "middleware",
+        "batch",
+        "together",
+        "typed",
+        "idempotency",
+    }
     assert {row["met"] for row in rows} == {True, None}
 
 
