@@ -129,8 +129,8 @@ class Cluster(RetryableHandler):
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
         """Send a call to a server, applying routers, circuit breakers and redirects."""
-        # Most unary calls use `fast_path` instead. This method handles streaming calls, calls that have a `CallRoute`, and
-        # calls that must wait for an available node.
+        # Most unary calls use `fast_path` instead. This method handles streaming calls, calls that have a `CallRoute`,
+        # and calls that must wait for an available node.
         service, route = call.method.service, call.route
         pool = self._pools.get(service) or self._open(service)
         # A redirect pins the call to its target, which may be a server that this client does not know.

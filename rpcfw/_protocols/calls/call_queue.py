@@ -41,7 +41,7 @@ class CallQueue:
         if self._waiting:
             return 0
         slots = self._free_slots()
-        return slots if slots > 0 else 0  # faster than `max`, and gRPC asks for every call
+        return slots if slots > 0 else 0  # noqa: FURB136 - `max` is slower, and gRPC asks for every call
 
     async def turn(self, call: Call) -> bool:
         """Wait in the queue until the connection can accept another call.
