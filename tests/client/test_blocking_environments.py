@@ -1,5 +1,6 @@
 """The blocking client and server in programs that patch the standard library, set a loop policy or fork."""
 
+import asyncio
 import socket
 import subprocess
 import sys
@@ -108,6 +109,20 @@ def test_the_clock_of_the_loop_is_the_monotonic_clock(port):
     with rpcfw.blocking.connect(f"tcp://127.0.0.1:{port}") as client:
         loop = client.loop()
         assert time.monotonic() <= loop.time() <= time.monotonic()
+
+
+def test_a_timer_does_not_fire_before_its_deadline(port):
+    async def check():
+        loop = asyncio.get_running_loop()
+        for _ in range(20):
+            deadline = loop.time() + 0.0014
+            fired = asyncio.Event()
+            loop.call_at(deadline, fired.set)
+            await fired.wait()
+            assert loop.time() + time.get_clock_info("monotonic").resolution >= deadline
+
+    with rpcfw.blocking.connect(f"tcp://127.0.0.1:{port}") as client:
+        client.run(check)
 
 
 def test_a_client_does_not_keep_a_patched_clock(port):

@@ -15,6 +15,9 @@ from typing import Any
 
 from rpcfw._core.runtime.running_loop import running_loop
 
+_TIMER_MARGIN_S = 0.0015
+"""How early a timer of uvloop can fire, because it truncates its clock and rounds the delay to milliseconds."""
+
 
 def new_server_loop() -> asyncio.AbstractEventLoop:
     """Create the loop of a blocking server."""
@@ -32,11 +35,23 @@ def new_client_loop() -> asyncio.AbstractEventLoop:
     loop = _new_uvloop()
     if loop is None:
         return asyncio.new_event_loop()
-    adjusted: Any = loop
-    # uvloop's clock stands still while its thread waits for the GIL, which would shorten the next call's timeout.
-    adjusted.time = time.monotonic
-    adjusted.getaddrinfo = _getaddrinfo
+    _match_asyncio(loop)
     return loop
+
+
+def _match_asyncio(loop: Any) -> None:
+    """Give a uvloop the clock and the resolver of asyncio's loop, and timers that never fire early."""
+    start_timer = loop.call_later
+
+    def call_later(delay: float, *arguments: object, **named: object) -> object:  # `call_at` uses it too
+        if delay > 0:
+            delay += _TIMER_MARGIN_S
+        return start_timer(delay, *arguments, **named)
+
+    loop.call_later = call_later
+    # uvloop's clock stands still while its thread waits for the GIL, which would shorten the next call's timeout.
+    loop.time = time.monotonic
+    loop.getaddrinfo = _getaddrinfo
 
 
 async def _getaddrinfo(  # the signature of `loop.getaddrinfo`
