@@ -30,6 +30,7 @@ from benchmarks.subject import WARM_UP, Workload
 
 _ROUNDS, _QUICK_ROUNDS = 3, 1
 _QUICK_S = 0.3
+_PAGE = ROOT / "docs/internals/benchmarks.md"
 
 
 def _arguments() -> argparse.Namespace:
@@ -47,6 +48,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument(
         "--rounds", type=int, metavar="N", help=f"default: {_ROUNDS}, with --quick {_QUICK_ROUNDS}"
     )
+    parser.add_argument("--scripts", action="store_true", help="measure only blocking calls and startup")
     parser.add_argument("--json", type=Path, metavar="FILE", help="where the results go")
     parser.add_argument(
         "--compare", type=Path, metavar="OLD.json", help="name what got slower; exit code 1 if any did"
@@ -62,13 +64,17 @@ def _arguments() -> argparse.Namespace:
         arguments.chosen = chosen(entries(), [name for name in names if name])
     except ValueError as error:
         parser.error(f"--subjects: {error}")
+    if arguments.scripts:
+        subjects = (*page.BLOCKING_CLIENTS, *page.STARTED_SERVERS)
+        arguments.chosen = [entry for entry in arguments.chosen if entry.name in subjects]
+        arguments.only = arguments.only or frozenset({Workload.GET_ORDER, Workload.COLD_START})
     if arguments.rounds is None:
         arguments.rounds = _QUICK_ROUNDS if arguments.quick else _ROUNDS
     if arguments.rounds < 1:
         parser.error(f"--rounds {arguments.rounds}: at least 1")
     if arguments.results and not arguments.compare:
         parser.error("--results NEW.json goes with --compare OLD.json")
-    if arguments.publish and not arguments.json:
+    if arguments.publish and not (arguments.json or arguments.scripts):
         parser.error("--publish requires --json FILE")
     return arguments
 
@@ -82,6 +88,8 @@ def _workloads(parser: argparse.ArgumentParser, text: str) -> frozenset[Workload
 
 def _measure(arguments: argparse.Namespace) -> Results:
     plan = stages(quick=arguments.quick, only=arguments.only)
+    if arguments.scripts:
+        plan = [stage for stage in plan if stage.depth == 1]
     results = Results(
         datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         machine.described(),
@@ -128,6 +136,21 @@ def _run_further_comparisons(arguments: argparse.Namespace) -> bool:
     return 2 not in statuses
 
 
+def _report(results: Results, arguments: argparse.Namespace) -> str:
+    if arguments.scripts and not results.failures:  # only the full report explains failures
+        tables = (page.blocking_calls(results), page.startup(results))
+        return "\n\n".join(table.text() for table in tables if table.rows)
+    return report.whole(results, judged=arguments.targets)
+
+
+def _publish(results: Results, arguments: argparse.Namespace) -> None:
+    if arguments.scripts:
+        page.write_script_tables(results, _PAGE)
+    else:
+        page.write(arguments.json, _PAGE)
+        figures.draw(results, ROOT / "docs/images")
+
+
 def _compare(old: Results, new: Results) -> int:
     found = compare.changes(old, new)
     print(f"\n{compare.table(found).text()}")
@@ -166,7 +189,7 @@ def main() -> int:
     except KeyboardInterrupt:
         print("interrupted; all processes are ended", file=sys.stderr)
         return 130
-    print(report.whole(results, judged=arguments.targets))
+    print(_report(results, arguments))
     judged = criteria(results)
     if arguments.targets:
         print(f"\n{report.verdict(judged, quick=arguments.quick)}")
@@ -175,8 +198,7 @@ def main() -> int:
         save(results, arguments.json, {"acceptance": found})
         print(f"results: {arguments.json}")
     if arguments.publish:
-        page.write(arguments.json, ROOT / "docs/internals/benchmarks.md")
-        figures.draw(results, ROOT / "docs/images")
+        _publish(results, arguments)
     slower = _compare(old, results) if old is not None else 0
     try:
         is_measured = _run_further_comparisons(arguments)

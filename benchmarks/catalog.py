@@ -64,6 +64,7 @@ _OURS = (
     "ours.orders:tls",
     "ours.orders:memory",
     "ours.orders:asyncio",
+    "ours.blocking",
     "ours.everything",
     "ours.oneway:udp",
     "ours.oneway:tcp",
@@ -73,8 +74,10 @@ _OURS = (
     "ours.cold:run",
     "ours.overload",
 )
-
-
+_COLD_PEERS = (
+    Entry("peers.minimal.cold:grpcio", Kind.PEER, "grpcio, minimal server"),
+    Entry("peers.minimal.cold:pyro5", Kind.PEER, "Pyro5, minimal server"),
+)
 _ENVIRONMENTS = {"ours.orders:plain": {"RPCFW_CORE": "plain"}}
 
 
@@ -90,7 +93,7 @@ def entries() -> list[Entry]:
         if _DEFINES_SUBJECT.search(text):  # not imported, since its packages may be missing
             name = _NAME.search(text)
             found.append(Entry(f"peers.{path.stem}", Kind.PEER, name[1] if name else path.stem))
-    return found
+    return [*found, *_COLD_PEERS]
 
 
 def chosen(among: Sequence[Entry], names: Sequence[str]) -> list[Entry]:

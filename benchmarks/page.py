@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import re
+import statistics
 from pathlib import Path
 
 from benchmarks.report import heading, series_tables, whole
@@ -15,6 +16,13 @@ from benchmarks.subject import Workload
 from benchmarks.tables import Table, number, times
 
 _MARKED = re.compile(r"<!-- ([\w -]+) -->\n.*?<!-- end of \1 -->", re.DOTALL)
+BLOCKING_CLIENTS = ("rpcfw, blocking stub", "Pyro5", "thriftpy2")
+STARTED_SERVERS = (
+    "rpcfw, rpcfw.serve",
+    "rpcfw, rpcfw run",
+    "grpcio, minimal server",
+    "Pyro5, minimal server",
+)
 
 
 def summary(results: Results) -> Table:
@@ -52,6 +60,56 @@ def workers(results: Results) -> Table:
     ]
     columns = ["Server", "Calls per second", "Relative to one worker", "Cores used by the server"]
     return Table("workers", [*columns, "Cores used by the client", "Server CPU per call"], rows)
+
+
+def blocking_calls(results: Results) -> Table:
+    """Return a table that compares the blocking stub with other blocking clients."""
+    pyro = results.cell(Workload.GET_ORDER, 1, "Pyro5")
+    rows = [
+        [
+            cell.subject,
+            f"{number(_figure(cell))} µs",
+            times(results.ratio(cell, pyro)),
+            f"{number(median_of(cell, lambda found: found.client_cpu_us))} µs",
+            times(_client_cpu_ratio(cell, pyro)),
+        ]
+        for cell in results.cells_of(Workload.GET_ORDER, 1)
+        if cell.subject in BLOCKING_CLIENTS
+    ]
+    columns = ["Client", "Median latency", "Relative to Pyro5", "Client CPU per call", "Relative to Pyro5"]
+    return Table("blocking calls", columns, rows, _measured_on(results))
+
+
+def startup(results: Results) -> Table:
+    """Return a table of the time from the start of a server's process to its first reply."""
+    rows = [
+        [cell.subject, f"{number(_figure(cell))} ms"]
+        for cell in results.cells_of(Workload.COLD_START, 1)
+        if cell.subject in STARTED_SERVERS
+    ]
+    return Table("startup", ["Server", "Process start to first reply"], rows, _measured_on(results))
+
+
+def write_script_tables(results: Results, page: Path) -> None:
+    """Write the tables of blocking calls and startup into a page, each only if all of its subjects were measured."""
+    text = page.read_text(encoding="utf-8")
+    for table, subjects in ((blocking_calls(results), BLOCKING_CLIENTS), (startup(results), STARTED_SERVERS)):
+        if len(table.rows) == len(subjects):
+            text = with_section(text, f"scripts: {table.title}", table)
+    page.write_text(text, encoding="utf-8")
+
+
+def _client_cpu_ratio(cell: Cell, other: Cell | None) -> float | None:
+    if other is None:
+        return None
+    pairs = zip(cell.rounds, other.rounds, strict=True)
+    ratios = [ours.client_cpu_us / theirs.client_cpu_us for ours, theirs in pairs if ours and theirs]
+    return statistics.median(ratios) if ratios else None
+
+
+def _measured_on(results: Results) -> str:
+    hardware = "{cpu}, {cores} cores, {python}".format_map(results.machine)
+    return f"Medians of {results.settings['rounds']} rounds on {hardware}."
 
 
 def _figure(cell: Cell) -> float:
@@ -106,6 +164,7 @@ def write(file: Path, page: Path) -> None:
     """Write the tables of a results file into a page, and into the README file beside the results."""
     results = load(file)
     page.write_text(filled(page.read_text(encoding="utf-8"), results), encoding="utf-8")
+    write_script_tables(results, page)
     file.with_name("README.md").write_text(all_figures(results), encoding="utf-8")
 
 

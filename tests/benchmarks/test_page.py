@@ -1,6 +1,7 @@
 import pytest
 
-from benchmarks.page import filled
+from benchmarks.catalog import entries
+from benchmarks.page import BLOCKING_CLIENTS, STARTED_SERVERS, filled, write_script_tables
 from benchmarks.results import AWAITED, RPCFW
 from benchmarks.subject import Workload
 from tests.benchmarks.results import made_up, series
@@ -24,6 +25,25 @@ def test_each_table_goes_between_its_own_markers():
     _, http, grpc, _ = filled(page, results).split("prose")
     assert "| GET | 10.0 µs | 20.0 µs | not measured | 0.50x |" in http
     assert grpc == "\n<!-- gRPC -->\n\nNot measured in this run.\n\n<!-- end of gRPC -->\n"
+
+
+def test_the_tables_for_scripts_name_existing_subjects():
+    assert {*BLOCKING_CLIENTS, *STARTED_SERVERS} <= {entry.name for entry in entries()}
+
+
+def test_blocking_calls_are_compared_with_pyro5_and_an_unmeasured_table_is_kept(tmp_path):
+    results = made_up(
+        {(CALL, 1, name): [us] for name, us in zip(BLOCKING_CLIENTS, (150, 200, 100), strict=True)}
+    )
+    for cell, cpu_us in zip(results.cells, (120, 100, 50), strict=True):
+        cell.rounds[0].client_cpu_us = cpu_us
+    section = "<!-- scripts: {0} -->\nold\n<!-- end of scripts: {0} -->\n".format
+    page = tmp_path / "page.md"
+    page.write_text(section("blocking calls") + section("startup"))
+    write_script_tables(results, page)
+    text = page.read_text(encoding="utf-8")
+    assert "| rpcfw, blocking stub | 150 µs | 0.75x | 120 µs | 1.20x |" in text
+    assert text.endswith(section("startup"))
 
 
 def test_a_page_without_markers_is_rejected():

@@ -49,7 +49,8 @@ def test_names_of_peers_are_read_from_their_files_without_importing_them() -> No
     peers = [entry for entry in entries() if entry.kind is Kind.PEER]
     assert peers
     for peer in peers:
-        path = Path(catalog.__file__).parent / f"{peer.module.replace('.', '/')}.py"
+        module, _, _ = peer.module.partition(":")
+        path = Path(catalog.__file__).parent / f"{module.replace('.', '/')}.py"
         constants = [
             node.value for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Constant)
         ]

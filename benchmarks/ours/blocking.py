@@ -1,0 +1,29 @@
+"""rpcfw's client for synchronous code."""
+
+from __future__ import annotations
+
+import functools
+
+import rpcfw.blocking
+from benchmarks.drive import keep_threads_busy
+from benchmarks.orders import Orders
+from benchmarks.ours.orders import Variant
+from benchmarks.peers.contents import ORDER_NUMBER
+from benchmarks.subject import Sample, Task
+
+
+class Blocking(Variant):
+    """One thread that calls the usual server through a blocking stub."""
+
+    name = "rpcfw, blocking stub"
+    setting = "`rpcfw.blocking.connect` in place of the async client"
+    depths = (1,)
+
+    def measure(self, address: str, task: Task) -> Sample:
+        with rpcfw.blocking.connect(address) as client:
+            call = functools.partial(client.stub(Orders).get_order, ORDER_NUMBER)
+            assert call().id == ORDER_NUMBER
+            return keep_threads_busy([call], task.seconds)
+
+
+SUBJECT = Blocking()

@@ -1,0 +1,1 @@
+"""The smallest servers of other libraries, as programs whose start time is measured."""
