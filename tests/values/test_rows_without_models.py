@@ -14,6 +14,7 @@ import pytest
 from sqlalchemy.engine.result import result_tuple
 
 from rpcfw._core.codec import plan_of
+from rpcfw._core.codec.send import numbers
 from rpcfw._core.result_copy import encode_copy, encode_copy_for_json
 
 ROWS = 500
@@ -82,6 +83,7 @@ def library_calls(function, *arguments):
 CHEAP = [
     (float, 0.5, 0.5),
     (float, np.float64(0.5), 0.5),
+    (float, Decimal("0.5"), 0.5),
     (int, np.int64(1), 1),
     (int, Status.OPEN, 1),
     (int | None, Status.OPEN, 1),
@@ -157,3 +159,17 @@ def test_built_in_data_is_not_copied_again_for_json(declared, wrap):
 def test_a_model_in_the_last_row_is_copied_for_json(declared, wrap):
     result = wrap([{"user": None}] * 20 + [{"user": User()}])
     assert b"userName" in encode_copy_for_json(declared, result, encode_copy(declared, result))
+
+
+@pytest.mark.parametrize(
+    ("declared", "row"),
+    [(list[float], [Decimal(1)]), (dict[str, float], {"a": Decimal(1)}), (list[Pair], [(1, Decimal(1))])],
+)
+def test_a_short_collection_is_not_converted_by_column(declared, row, monkeypatch):
+    monkeypatch.setattr(numbers, "_direct_targets", None)
+    assert plan_of(declared).decode(plan_of(declared).encode(row)) == row
+
+
+def test_a_column_of_decimals_with_a_signaling_nan_is_left_to_the_receiver():
+    encoded = plan_of(list[float]).encode([Decimal(1)] * 20 + [Decimal("sNaN")])
+    assert encoded == msgspec.msgpack.encode([1.0] * 20 + ["sNaN"])

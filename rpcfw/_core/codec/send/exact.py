@@ -87,7 +87,10 @@ def _is_exact(expected: Expected, value: Any) -> bool:
     if kind == POSITIONS:
         return len(value) == len(details) and all(map(_is_exact, details, value))
     if kind == KEYS:
-        return all(key in details and _is_exact(details[key], part) for key, part in value.items())
+        for key, part in value.items():  # noqa: SIM110  # a generator is slower
+            if key not in details or not _is_exact(details[key], part):
+                return False
+        return True
     if kind == STORED:
         return all(
             name in value.__dict__ and _is_exact(inner, value.__dict__[name]) for name, inner in details

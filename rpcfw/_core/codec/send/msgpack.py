@@ -591,12 +591,13 @@ class _UnchangedNumbers(Policy):
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
         expected = self.reducer.expected(node) or {}
+        # Without rules, no value passes. Unions, and types that are always reduced, are thus left to the reducer.
         if not expected or expected.get(dict) is never or len(node.members) > 1:
             return
         of = functools.partial(self._expected_part, builder)
         if isinstance(node, Items | Positions | Entries):
             fill_collection(rules, node, of)
-        elif isinstance(node, Union):
+        elif isinstance(node, Union):  # an optional type
             super().fill(rules, node, builder)
         elif isinstance(node, Record) and node.class_kind == "typed dict":
             fields: Rules = {}

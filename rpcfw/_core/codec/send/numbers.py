@@ -3,13 +3,14 @@
 For example, PostgreSQL returns a `Decimal` for `AVG` and `SUM`, and SQLite returns 0 or 1 for `EXISTS`.
 
 Converting each number of a long result would take far longer than encoding it. A collection is therefore left as it is
-if its encoding would not change, and is otherwise converted by column.
+if its encoding would not change, and is otherwise converted by *column*: all values of one declared type at once.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import decimal
 import enum
 import functools
 import math
@@ -38,17 +39,20 @@ from rpcfw._core.tree.classes import per_class
 from rpcfw._core.tree.traits import has_input_validator_note
 
 NUMBER_CLASSES: Final = (bool, int, float)
+_STANDARD_NUMBERS: Final = frozenset({*NUMBER_CLASSES, decimal.Decimal})
+_MIN_COLUMN_LENGTH: Final = 8
+"""Fewer values are converted one by one, which is cheaper than inspecting them first."""
 
 
 def as_number(cls: type, value: object) -> object:
     """Return a number as one of the `NUMBER_CLASSES`, or unchanged if it does not fit. Only a float may be rounded."""
     if type(value) is cls or not hasattr(value, "__float__"):
         return value
-    with contextlib.suppress(ArithmeticError, TypeError, ValueError):
-        number = _unwrapped(value)
-        if _fits(cls, number):
-            return cls(number)
-    return value
+    try:
+        number = value if type(value) in _STANDARD_NUMBERS else _unwrapped(value)
+        return cls(number) if _fits(cls, number) else value
+    except (ArithmeticError, TypeError, ValueError):
+        return value
 
 
 def _unwrapped(value: Any) -> object:
@@ -60,7 +64,7 @@ def _unwrapped(value: Any) -> object:
 
 
 def _fits(cls: type, number: Any) -> bool:
-    if not issubclass(type(number), numbers.Number):
+    if type(number) not in _STANDARD_NUMBERS and not issubclass(type(number), numbers.Number):
         return False
     # Test the size first, because `int` would compute every digit of a Decimal such as 1e999999999.
     return cls is float or (math.isfinite(number) and cls(number) == number)
@@ -100,13 +104,17 @@ class _Numbers(Walker, Policy):
         return lambda value: value if (items := items_of(value)) is None else convert(items)
 
     def entries(self, node: Entries) -> Convert:
+        convert_value = self.of(node.value)
         convert_values = self._of_column(node.value)
         unchanged = unchanged_numbers(node)
 
         def convert(value: object) -> object:
-            if not isinstance(value, Mapping):
+            if not isinstance(value, dict) and not isinstance(value, Mapping):  # the first test is faster
                 return value
-            entries = dict([*value.items()])  # another thread may resize it
+            pairs = [*value.items()]  # another thread may resize it
+            if len(pairs) < _MIN_COLUMN_LENGTH:
+                return {key: convert_value(part) for key, part in pairs}
+            entries = dict(pairs)
             if is_exact(unchanged, entries):
                 return entries
             return dict(zip(entries, convert_values(entries.values()), strict=True))
@@ -125,6 +133,7 @@ class _Numbers(Walker, Policy):
         return self.inside(node) if isinstance(node, Items | Entries) else same
 
     def _if_necessary(self, node: Node, convert: Convert) -> Convert:
+        """Skip a conversion if a value has the declared classes, or if its encoding would not change."""
         return if_exact(expectation(node, self), same, if_exact(unchanged_numbers(node), same, convert))
 
     def _of_column(self, node: Node) -> Callable[[Collection[Any]], list[Any]]:
@@ -137,6 +146,8 @@ class _Numbers(Walker, Policy):
         convert_rows = on_first_use(lambda: self._of_rows(member))  # the type may be recursive
 
         def convert_column(column: Collection[Any]) -> list[Any]:
+            if len(column) < _MIN_COLUMN_LENGTH:
+                return list(map(convert, column))
             values = list(column)
             classes = set(map(type, values))
             if isinstance(member, Items | Positions) and all(map(_is_sequence, classes)):
@@ -145,12 +156,12 @@ class _Numbers(Walker, Policy):
                     return rows
                 if isinstance(member, Positions):
                     return list(convert_rows(rows))
-            elif isinstance(member, Entries) and all(issubclass(cls, Mapping) for cls in classes):
+            elif isinstance(member, Entries) and all(map(_is_custom_mapping, classes)):
                 copies = [dict([*value.items()]) for value in values]
                 if is_exact(unchanged, copies):
                     return copies
             elif _is_number(member) and all(member.cls in _direct_targets(cls) for cls in classes):
-                with contextlib.suppress(OverflowError):
+                with contextlib.suppress(OverflowError, ValueError):  # a huge int, or a signaling NaN
                     return list(map(member.cls, values))
             return values if is_exact(unchanged, values) else list(map(convert, values))
 
@@ -178,11 +189,17 @@ def _is_sequence(cls: type) -> bool:
 
 
 @per_class
+def _is_custom_mapping(cls: type) -> bool:
+    """Return whether a class is a mapping that only `items` reads correctly, such as `OrderedDict`."""
+    return issubclass(cls, Mapping) and collection_base(cls) is None
+
+
+@per_class
 def _direct_targets(cls: type) -> tuple[type, ...]:
-    """Return the number classes for which `as_number` only calls the class, for any instance of `cls`."""
-    if issubclass(cls, float):
+    """Return each `target` for which `as_number(target, value)` is `target(value)`, given the class of `value`."""
+    if issubclass(cls, float) or cls is decimal.Decimal:
         return (float,)
-    # numpy registers `timedelta64` as an `Integral`.
+    # numpy registers `timedelta64` as an `Integral`, but gives it no `__index__`.
     is_integer = issubclass(cls, numbers.Integral) and hasattr(cls, "__index__")
     return (int, float) if is_integer else ()
 

@@ -24,6 +24,7 @@ from rpcfw._core.codec.send.exact import (
     STORED,
     VALUES,
     Builder,
+    Expected,
     Policy,
     Rule,
     Rules,
@@ -33,7 +34,7 @@ from rpcfw._core.codec.send.exact import (
 )
 from rpcfw._core.hints import SETS, UnresolvedAnnotation
 from rpcfw._core.hints.shape import class_kind_of
-from rpcfw._core.tree import Anything, Model, Node, PydanticClass, Record, node_of
+from rpcfw._core.tree import Anything, Model, Node, PydanticClass, Record, node_of, per_node
 from rpcfw._core.tree.built_ins import built_in_converter
 from rpcfw._core.tree.classes import per_class
 from rpcfw._core.tree.traits import is_encoded, is_table
@@ -169,10 +170,16 @@ fill_on_first_use(_LOADING, functools.partial(_row_rule, _LOADING))
 
 def may_hold_untyped_messages(node: Node, value: object) -> bool:
     """Return whether `MessageReplacer` may find a message in a value. The test is much cheaper than the copy."""
-    return not is_exact(expectation(node, _WithoutMessages()), value)
+    return not is_exact(_expected_without_messages(node), value)
+
+
+@per_node
+def _expected_without_messages(node: Node) -> Expected:
+    return expectation(node, _WithoutMessages())
 
 
 def _rule_without_messages(cls: type) -> Rule:
+    """Return a rule that an instance only passes if it neither is nor contains a message."""
     if base := collection_base(cls):
         return (VALUES if base is dict else ITEMS), _WITHOUT_MESSAGES
     if issubclass(cls, dict | list | tuple | set | frozenset) or class_kind_of(cls):
@@ -201,7 +208,8 @@ class _WithoutMessages(Policy):
         return not node.holds(is_untyped)
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
-        if node.holds(_is_untyped_set):  # the copy would also remove the duplicates from a list
+        # A set gets no rules and is always copied, because the copy removes the duplicates from a list in its place.
+        if node.holds(_is_untyped_set):
             return
         if not node.holds(Record) or len(node.members) > 1:
             fill_on_first_use(rules, _rule_without_messages)
