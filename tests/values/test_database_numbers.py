@@ -12,6 +12,7 @@ import pytest
 import rpcfw
 from rpcfw._core.codec import plan_of
 from rpcfw._core.codec.plan import json_encoder
+from rpcfw._core.speedups import choice
 from rpcfw._protocols.protobuf.method import proto_method
 
 
@@ -138,7 +139,23 @@ def test_a_number_is_never_rounded_to_an_integer(send, number):
 
 
 @pytest.mark.parametrize("send", [in_protobuf, in_msgpack, in_json])
-@pytest.mark.parametrize(("declared", "value"), [(bool, 2), (float, "1.5"), (int, np.timedelta64(1, "ns"))])
+@pytest.mark.parametrize(("declared", "value"), [(bool, 0.5), (float, "1.5"), (int, np.timedelta64(1, "ns"))])
 def test_another_kind_of_value_is_rejected(send, declared, value):
     with pytest.raises(ValueError, match=declared.__name__):
         send(declared, value)
+
+
+@pytest.mark.parametrize("send", [in_protobuf, in_msgpack, in_json])
+def test_only_the_protobuf_library_accepts_another_int_for_a_bool(send):
+    # Without the C extension, nothing checks a result before the library does. Released programs may rely on that.
+    if send is in_protobuf and choice.records is None:
+        assert send(bool, 2) is True
+    else:
+        with pytest.raises(ValueError, match="bool"):
+            send(bool, 2)
+
+
+def test_protobuf_sends_another_int_as_true_in_a_collection_or_an_instance():
+    report = report_of(bool)
+    assert in_protobuf(list[bool], [2]) == [True]
+    assert in_protobuf(report, report(2)).value is True
