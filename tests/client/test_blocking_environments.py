@@ -165,6 +165,23 @@ def test_a_client_works_with_closed_standard_input(port, before):
 
 
 @pytest.mark.slow
+@pytest.mark.posix(reason="fork")
+def test_the_child_of_a_daemon_keeps_its_files(port):
+    program = """
+        import types
+        sys.modules["daemon"] = types.ModuleType("daemon")  # stands in for python-daemon
+        call()
+        os.closerange(3, 256)
+        descriptors = [os.open(os.devnull, os.O_WRONLY) for _ in range(20)]
+        if os.fork() == 0:
+            assert all(os.path.samestat(os.fstat(each), os.stat(os.devnull)) for each in descriptors)
+            sys.exit()
+        assert os.wait()[1] == 0
+    """
+    run(port, program)
+
+
+@pytest.mark.slow
 def test_a_thread_can_make_the_first_call_after_the_main_thread_has_ended(port):
     program = """
         import threading
@@ -188,6 +205,19 @@ class TestGevent:
                 print(gevent.pool.Pool().map(lambda number: stub.add(number, 1), range(3)))
         """
         assert run(port, program, first=GEVENT) == "[1, 2, 3]"
+
+    def test_only_one_of_the_clients_that_start_together_is_accepted(self, port):
+        program = """
+            import gevent
+            def try_call():
+                try:
+                    call()
+                except RuntimeError as error:
+                    print(error)
+            gevent.joinall([gevent.spawn(try_call) for _ in range(3)])
+            call()
+        """
+        assert run(port, program, first=GEVENT).count("only one event loop") == 2
 
     def test_importing_gevent_does_not_change_the_loop(self, port):
         assert run(port, "print(type(call()).__module__)", first="import gevent.monkey") == "uvloop"

@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import os
 import socket
+import sys
 import time
 from typing import Any
 
@@ -17,6 +18,11 @@ from rpcfw._core.runtime.running_loop import running_loop
 
 _TIMER_MARGIN_S = 0.0015
 """How early a timer of uvloop can fire, because it truncates its clock and rounds the delay to milliseconds."""
+
+_DAEMON_LIBRARIES = ("daemon", "daemonize", "daemonocle")
+
+_threads_starting_a_loop: set[int] = set()
+"""The native IDs of the threads in which a greenlet has created a loop that is not running yet."""
 
 
 def new_server_loop() -> asyncio.AbstractEventLoop:
@@ -27,10 +33,10 @@ def new_server_loop() -> asyncio.AbstractEventLoop:
 
 
 def new_client_loop() -> asyncio.AbstractEventLoop:
-    """Create the loop of a blocking client. It is a uvloop, unless the program depends on asyncio's choice."""
+    """Create the loop of a blocking client. It is a uvloop, unless that could break the program."""
     if _threads_are_greenlets():
         return _new_greenlet_loop()
-    if _is_asyncio_customized() or _is_io_patched():
+    if _is_asyncio_customized() or _is_io_patched() or _may_become_daemon():
         return asyncio.new_event_loop()
     loop = _new_uvloop()
     if loop is None:
@@ -85,17 +91,22 @@ def _new_uvloop() -> asyncio.AbstractEventLoop | None:
 
 def _new_greenlet_loop() -> asyncio.AbstractEventLoop:
     """Create a loop that lets other greenlets run while it waits. uvloop would block them forever."""
-    if running_loop() is not None and not _allows_nested_loops():
+    thread_id = _thread.get_native_id()  # the same for all greenlets of a thread
+    has_loop = running_loop() is not None or thread_id in _threads_starting_a_loop
+    if has_loop and not _allows_nested_loops():
         raise RuntimeError(
             "gevent or eventlet has patched threading, so only one event loop can run, and one is already running; "
             "share one blocking client, and run a server in its own process"
         )
-    return asyncio.new_event_loop()
+    loop = asyncio.new_event_loop()
+    _threads_starting_a_loop.add(thread_id)
+    loop.call_soon(_threads_starting_a_loop.discard, thread_id)
+    return loop
 
 
 def _threads_are_greenlets() -> bool:
     """Return whether gevent or eventlet has patched threading."""
-    # Debuggers and profilers wrap the function that starts threads, but have no reason to replace this one.
+    # Both also replace `start_new_thread`, but so do debuggers and profilers.
     return not inspect.isbuiltin(_thread.get_ident)
 
 
@@ -111,9 +122,16 @@ def _is_asyncio_customized() -> bool:
     return not is_default or _allows_nested_loops()
 
 
+def _may_become_daemon() -> bool:
+    """Return whether the program has imported a library that closes all file descriptors."""
+    # The first uvloop opens a pipe for the life of the process, and every forked child closes that pipe by its numbers.
+    # In a daemon, those numbers may belong to the program's own files by then.
+    return any(name in sys.modules for name in _DAEMON_LIBRARIES)
+
+
 def _is_io_patched() -> bool:
     """Return whether sockets or the clock have been replaced, for example by a SOCKS proxy or a test."""
-    connect = getattr(socket.socket, "connect", None)  # the replacement may be a function
+    connect = getattr(socket.socket, "connect", None)  # `socket.socket` may no longer be a class
     return not (
         socket.socket.__module__ == "socket"
         and inspect.ismethoddescriptor(connect)
