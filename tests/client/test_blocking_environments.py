@@ -90,6 +90,20 @@ def test_a_resolver_that_is_patched_later_is_used(port):
     assert resolve.called
 
 
+def test_a_patched_resolver_is_used_by_libraries_on_the_loop(port):
+    async def connect_like_redis():
+        _, writer = await asyncio.open_connection("localhost", port)
+        writer.close()
+        await writer.wait_closed()
+
+    with (
+        mock.patch("socket.getaddrinfo", wraps=socket.getaddrinfo) as resolve,
+        rpcfw.blocking.connect(f"tcp://127.0.0.1:{port}") as client,
+    ):
+        client.run(connect_like_redis)
+    assert resolve.called
+
+
 @pytest.mark.posix(reason="the event loop of Windows does not call connect")
 def test_a_patched_socket_sees_the_connection(port, monkeypatch):
     addresses = []
@@ -177,6 +191,27 @@ def test_the_child_of_a_daemon_keeps_its_files(port):
             assert all(os.path.samestat(os.fstat(each), os.stat(os.devnull)) for each in descriptors)
             sys.exit()
         assert os.wait()[1] == 0
+    """
+    run(port, program)
+
+
+@pytest.mark.slow
+@pytest.mark.posix(reason="fork")
+@pytest.mark.parametrize("file_count", [0, 20])
+def test_a_daemon_can_drop_an_inherited_client(port, file_count):
+    program = f"""
+        import gc, tempfile
+        client = rpcfw.blocking.connect(URL)
+        assert client.stub(Adder).add(1, 2) == 3
+        if os.fork() == 0:
+            os.closerange(3, 256)
+            files = [tempfile.TemporaryFile() for _ in range({file_count})]
+            del client
+            gc.collect()
+            assert not any(os.fstat(each.fileno()).st_size for each in files)
+            sys.exit()
+        assert os.wait()[1] == 0
+        client.close()
     """
     run(port, program)
 

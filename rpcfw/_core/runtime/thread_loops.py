@@ -12,6 +12,7 @@ import os
 import socket
 import sys
 import time
+import weakref
 from typing import Any
 
 from rpcfw._core.runtime.running_loop import running_loop
@@ -23,6 +24,8 @@ _DAEMON_LIBRARIES = ("daemon", "daemonize", "daemonocle")
 
 _threads_starting_a_loop: set[int] = set()
 """The native IDs of the threads in which a greenlet has created a loop that is not running yet."""
+
+_client_uvloops: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def new_server_loop() -> asyncio.AbstractEventLoop:
@@ -42,7 +45,24 @@ def new_client_loop() -> asyncio.AbstractEventLoop:
     if loop is None:
         return asyncio.new_event_loop()
     _match_asyncio(loop)
+    _client_uvloops.add(loop)
     return loop
+
+
+def _disable_inherited_loops() -> None:
+    """Keep the finalizers in a forked child from waking the loops of its parent."""
+    # libuv wakes a loop by writing to a descriptor. If the child has closed it, libuv aborts, or writes to the file
+    # that has taken its number.
+    for loop in _client_uvloops:
+        loop.call_soon_threadsafe = _ignore
+
+
+def _ignore(*_arguments: object, **_named: object) -> None:
+    pass
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_disable_inherited_loops)
 
 
 def _match_asyncio(loop: Any) -> None:
@@ -130,10 +150,11 @@ def _may_become_daemon() -> bool:
 
 
 def _is_io_patched() -> bool:
-    """Return whether sockets or the clock have been replaced, for example by a SOCKS proxy or a test."""
+    """Return whether sockets, the resolver or the clock have been replaced, for example by a SOCKS proxy or a test."""
     connect = getattr(socket.socket, "connect", None)  # `socket.socket` may no longer be a class
     return not (
         socket.socket.__module__ == "socket"
         and inspect.ismethoddescriptor(connect)
+        and getattr(socket.getaddrinfo, "__globals__", None) is vars(socket)  # wrappers copy `__module__`
         and inspect.isbuiltin(time.monotonic)
     )
