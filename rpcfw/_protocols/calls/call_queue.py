@@ -38,10 +38,11 @@ class CallQueue:
     @property
     def free(self) -> int:
         """The number of calls that can start without waiting."""
-        if self._waiting:
-            return 0
-        slots = self._free_slots()
-        return slots if slots > 0 else 0  # noqa: FURB136 - `max` is slower, and gRPC asks for every call
+        return 0 if self._waiting else max(0, self._free_slots())
+
+    def is_full(self) -> bool:
+        """Return whether a new call would have to wait. This is faster than testing `free`."""
+        return len(self._calls) + self._woken >= self.limit or len(self._waiting) > 0
 
     async def turn(self, call: Call) -> bool:
         """Wait in the queue until the connection can accept another call.

@@ -113,7 +113,7 @@ class PendingCalls(Caller, PooledConnection):
     @property
     def is_full(self) -> bool:
         """Whether a new call would be queued."""
-        return not self._queue.free
+        return self._queue.is_full()
 
     @property
     def idle_s(self) -> float:
