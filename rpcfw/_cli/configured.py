@@ -11,6 +11,7 @@ from typing import Any
 
 import rpcfw
 from rpcfw._cli.output import CommandError, Exit
+from rpcfw._core.checks.scopes import inside_only_for
 from rpcfw._core.text.logs import get_logger
 from rpcfw.config.config import SOURCES_VARIABLE, Config, default_sources
 from rpcfw.config.options import Options, ServerTable
@@ -37,9 +38,8 @@ def override(
     table: dict[str, Any], limits: rpcfw.Limits, middleware: Sequence[rpcfw.Middleware]
 ) -> tuple[rpcfw.Limits, Sequence[rpcfw.Middleware]]:
     """Apply the configured limits to a new server, and add the traffic rules unless it already follows them."""
-    # `only_for` keeps the middleware that it wraps in `scoped`.
     rules = [
-        one for wrap in middleware for one in getattr(wrap, "scoped", [wrap]) if isinstance(one, TrafficRules)
+        one for wrap in middleware for one in inside_only_for(wrap) or [wrap] if isinstance(one, TrafficRules)
     ]
     followed = {str(source) for one in rules for source in one._sources}
     _, rule_variables = environment()

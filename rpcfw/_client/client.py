@@ -36,6 +36,7 @@ from rpcfw._core.checks.arguments import (
     explains_names,
     shown,
 )
+from rpcfw._core.checks.scopes import inside_only_for
 from rpcfw._core.endpoint import SCHEMES, Endpoint, plain_url
 from rpcfw._core.interface import spec_of
 from rpcfw._core.observers.client import ClientObservers
@@ -411,7 +412,7 @@ def _chain_with_retry(
     # arguments, `_build_handler` has already set `retry` to the default.
     if retry is None or (retry is UNSET and not middleware):
         return chain(middleware, bottom)
-    if any(isinstance(inner, Retry) for wrap in middleware for inner in getattr(wrap, "scoped", ())):
+    if any(isinstance(inner, Retry) for wrap in middleware for inner in inside_only_for(wrap) or ()):
         raise ValueError(
             "cannot wrap Retry in only_for(), because that would disable retries for all other methods. To "
             'configure retries per method, use retry=Retry(per_method={"shop.Orders": 5}). To disable them for the '

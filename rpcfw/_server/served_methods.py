@@ -10,8 +10,9 @@ from types import CodeType
 from typing import Any, cast
 
 from rpcfw._core.call import Call, Handler, Middleware, chain, serving
-from rpcfw._core.checks.built_in import SETTLES_RESULTS
+from rpcfw._core.checks.built_in import SETTLES_RESULTS, is_built_in_class
 from rpcfw._core.checks.capabilities import provides
+from rpcfw._core.checks.scopes import inside_only_for
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import MethodSpec, ServiceSpec, implemented_spec, spec_of, specs_of
 from rpcfw._core.interface.declare import extensions_in
@@ -33,7 +34,6 @@ from rpcfw._server.skeleton import handlers_of
 from rpcfw.errors import InterfaceError
 from rpcfw.health import HEALTH
 from rpcfw.middleware import ErrorCodes, IdempotencyCache, RateLimit
-from rpcfw.middleware.scope import _Scoped
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -237,10 +237,10 @@ def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]
 def _applied(middleware: Sequence[Any], method: MethodSpec | None = None) -> Iterator[Any]:
     """Yield the middleware that runs for a method, or for any method, including that inside `only_for`."""
     for wrap in middleware:
-        if not isinstance(wrap, _Scoped):
+        if is_built_in_class(wrap) and (inner := inside_only_for(wrap, method)) is not None:
+            yield from _applied(inner, method)
+        else:
             yield wrap
-        elif method is None or wrap._chosen(method):
-            yield from _applied(wrap.scoped, method)
 
 
 def _check_rate_limits(middleware: Sequence[Middleware], method: MethodSpec) -> None:
@@ -264,7 +264,7 @@ def _check_idempotency_cache(middleware: Sequence[Middleware]) -> None:
     is_after_cache = False
     for wrap in middleware:
         is_after_cache = is_after_cache or isinstance(wrap, IdempotencyCache)
-        for each in getattr(wrap, "scoped", (wrap,)):  # set by `only_for`
+        for each in inside_only_for(wrap) or [wrap]:
             if each is not wrap and isinstance(each, IdempotencyCache):
                 raise ValueError(
                     "IdempotencyCache cannot be wrapped in only_for(), because clients assume that it covers the "

@@ -22,6 +22,7 @@ from rpcfw._core.checks.arguments import (
     explains_names,
 )
 from rpcfw._core.checks.capabilities import inherits
+from rpcfw._core.checks.scopes import inside_only_for
 from rpcfw._core.endpoint import DEFAULT_LISTEN, LOCAL_URL, Endpoint
 from rpcfw._core.interface import check_handled
 from rpcfw._core.interface.spec import ServerHooks
@@ -172,8 +173,7 @@ class Server:
         served = services_of(implementations)
         self.specs = [spec for _, spec in served]
         check_handled((method for spec in self.specs for method in spec.methods.values()), middleware)
-        # `scoped` lists the middleware inside an `only_for` wrapper.
-        unwrapped = (inner for wrap in middleware for inner in getattr(wrap, "scoped", [wrap]))
+        unwrapped = (inner for wrap in middleware for inner in inside_only_for(wrap) or [wrap])
         for wrap in unwrapped:
             if inherits(wrap, ServerHooks):
                 wrap._add_services(self.specs)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rpcfw._core.checks.capabilities import Flag
+from rpcfw._core.checks.scopes import inside_only_for
 
 SETTLES_RESULTS = Flag("_rpcfw_settles_results")
 """Marks a middleware function that never changes a result, and only waits after the result is encoded."""
@@ -15,5 +16,4 @@ def is_built_in_class(middleware: object) -> bool:
 
 def is_built_in(middleware: object) -> bool:
     """Return whether a middleware is built in, including any middleware that it wraps."""
-    # The result of `only_for` lists the middleware that it wraps in `scoped`.
-    return is_built_in_class(middleware) and all(map(is_built_in, getattr(middleware, "scoped", ())))
+    return is_built_in_class(middleware) and all(map(is_built_in, inside_only_for(middleware) or ()))

@@ -10,7 +10,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.built_in import is_built_in_class
 from rpcfw._core.checks.capabilities import inherits
+from rpcfw._core.checks.scopes import inside_only_for
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.interface.spec import ServerHooks
 from rpcfw._core.results import context_of
@@ -25,8 +27,8 @@ def recognizer_of(middleware: Sequence[Any], method: MethodSpec) -> Recognizer |
     """Return the recognizer of the first `Login` that requires authentication for a method, if there is one."""
     for wrap in middleware:
         found: Recognizer | None = None
-        if hasattr(type(wrap), "scoped_at"):  # the result of `only_for`
-            found = recognizer_of(wrap.scoped_at(method), method)
+        if is_built_in_class(wrap) and (inner := inside_only_for(wrap, method)):
+            found = recognizer_of(inner, method)
         elif inherits(wrap, ServerHooks):
             found = wrap._recognizer(method)
         if found is not None:

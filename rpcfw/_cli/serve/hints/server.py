@@ -12,6 +12,7 @@ from rpcfw import Server
 from rpcfw._cli.notation import sample_call
 from rpcfw._cli.samples import callable_methods
 from rpcfw._core.checks.built_in import is_built_in
+from rpcfw._core.checks.scopes import inside_only_for
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import MethodSpec, ServiceSpec, service_schema
 from rpcfw.auth import ClientCertificates, Login
@@ -122,7 +123,7 @@ def _credentials_hint(middleware: Iterable[Any]) -> str:
 
 def _flattened(middleware: Iterable[Any]) -> Iterator[Any]:
     for wrap in middleware:
-        scoped = getattr(wrap, "scoped", None)  # set by `only_for`
+        scoped = inside_only_for(wrap)
         yield from (wrap,) if scoped is None else _flattened(scoped)
 
 
