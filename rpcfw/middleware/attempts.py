@@ -14,6 +14,7 @@ import msgspec
 from rpcfw._core.call import Call, RuledCall
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.failures.details import WAITED
 from rpcfw._core.idempotency_keys import AGE, KEY, MEMORY, REDIRECTS, REPLICATED, SPAN
 from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.metadata import pack_metadata
@@ -35,7 +36,6 @@ _STREAM_CONSUMED = "the request stream has already been read"
 
 # Keys in `RpcError.details`.
 _RETRY_AFTER: Final = "retry_after_s"  # seconds until a retry can succeed
-_WAITED: Final = "waited_s"  # how long the call has already waited for an available node
 # The native client adds this detail to the calls of a lost connection. The handshake calls a store's ID its "memory".
 _PEER_STORE_ID: Final = "memory"  # ID of the idempotency store of the server that received the call
 
@@ -268,7 +268,7 @@ class Attempts:
             )
         if self._source is not None and self._source.begun:
             return _STREAM_CONSUMED
-        if _WAITED in error.details and not self._may_wait_again(error):
+        if WAITED in error.details and not self._may_wait_again(error):
             return "the call already waited for an available node"
         if error.executed is False:
             is_local = error.code is Code.RESOURCE_EXHAUSTED and error.origin is Origin.LOCAL

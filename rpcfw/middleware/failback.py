@@ -20,6 +20,7 @@ from rpcfw._core.call import Call, Handler, attach_rules, own_deadline_of
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.stand_ins import revealing
+from rpcfw._core.failures.details import WAITED
 from rpcfw._core.interface import CallKind
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.rng import new_rng
@@ -195,7 +196,7 @@ def _skipped_wait_s(error: Exception) -> float:
 
     Without this delay, a breaker would shorten the outage that a queued call survives.
     """
-    if isinstance(error, RpcError) and error.origin is Origin.LOCAL and "waited_s" in error.details:
+    if isinstance(error, RpcError) and error.origin is Origin.LOCAL and WAITED in error.details:
         return float(error.details.get("retry_after_s", 0.0))
     return 0.0
 

@@ -16,6 +16,7 @@ from typing import TypeGuard
 from rpcfw._core.codec import MessageError, MessageTooLarge
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.msgpack import is_sent_as_it_is
+from rpcfw._core.failures.details import WAITED
 from rpcfw._core.failures.public import (
     DOWNSTREAM_VIEWS,
     UNDECLARED,
@@ -37,7 +38,7 @@ from rpcfw.errors import REDIRECT_TO, Code, Origin, Redirect, RpcError, ServiceE
 logger = get_logger("rpcfw")
 
 _SCALAR_TYPES = (str, int, float, type(None))
-_RETRY_DETAILS = ("retry_after_s", "waited_s", "outcome")
+_RETRY_DETAILS = ("retry_after_s", WAITED, "outcome")
 """The error details that clients use to decide whether to retry."""
 
 

@@ -19,6 +19,7 @@ from rpcfw import balancer as balancers
 from rpcfw._client.cluster.choice import unavailable
 from rpcfw._core.call import Call, Candidates, RuledCall
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.failures.details import do_not_retry
 from rpcfw._core.metadata import grouped
 from rpcfw._core.text.logs import get_logger
 from rpcfw.balancer import Balancer, Node, PowerOfTwo, RoundRobin, WeightedRandom
@@ -433,8 +434,7 @@ class _WeightRule:
 
 def _unmet_rule_error(rule: _Filter, call: Call) -> RpcError:
     """Return the error for a forced rule that leaves no node."""
-    # `Retry` does not retry an error with the detail `waited_s`, whatever its value.
-    error = unavailable(f"no permitted instance is reachable for {call.method.path}", {"waited_s": 0.0})
+    error = unavailable(f"no permitted instance is reachable for {call.method.path}", do_not_retry())
     return blame(error, rule.name)
 
 

@@ -1,0 +1,14 @@
+"""The error detail that stops `Retry` from repeating a call that found no node."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+WAITED: Final = "waited_s"
+"""How long a call has waited for a node. A client does not retry its own error with this detail, whatever the value."""
+
+
+def do_not_retry(**details: Any) -> dict[str, Any]:
+    """Return the details for a call that has failed without waiting, and that this client should not retry."""
+    # A handler can pass the error on, and `WAITED` is the detail that callers of every release understand.
+    return {WAITED: 0.0, **details}
