@@ -5,9 +5,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Annotated, Any, Final
 
 from rpcfw._core.hints.shape import if_loaded
 from rpcfw._core.interface.defaults import NotPlain, plain
@@ -33,6 +34,35 @@ _RELATED_BOUNDS: Final[Mapping[str, tuple[str, ...]]] = {
     "le": ("lt",),
 }
 """Pairs of bounds that limit the same side."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SecondCheck:
+    """An annotation that makes pydantic check a validated value against another type and its constraint."""
+
+    hint: Any
+    # None if `hint` itself is the restriction, as for a Literal.
+    note: Any = None
+
+    def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> Any:
+        second = handler.generate_schema(Annotated[self.hint, self.note])
+        # pydantic ignores `msgspec.Meta`, but its schemas have the same names for constraints.
+        if type(self.note).__module__ == "msgspec":
+            second = {**second, **constraints_in([self.note]), "regex_engine": "python-re"}
+            if self.note.tz is not None:
+                second["tz_constraint"] = "aware" if self.note.tz else "naive"
+        second = {
+            "type": "function-wrap",
+            "function": {"type": "no-info", "function": _keep_class},
+            "schema": second,
+        }
+        return {"type": "chain", "steps": [handler(source), {"type": "nullable", "schema": second}]}
+
+
+def _keep_class(value: Any, validate: Callable[[Any], Any]) -> Any:
+    """Validate a value, but discard a conversion to another class, because the interface determines the class."""
+    result = validate(value)
+    return result if type(result) is type(value) else value
 
 
 def constraints_in(metadata: Iterable[Any]) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from rpcfw._core.custom_types.described import TEXT_LIKE
 from rpcfw._core.hints.shape import if_loaded
-from rpcfw._core.interface.constraints import constraints_in
+from rpcfw._core.interface.constraints import SecondCheck, constraints_in
 from rpcfw._core.interface.defaults import NotPlain, plain
 from rpcfw._core.tree import (
     Choice,
@@ -95,7 +95,7 @@ def rules_of(node: Node, notes: Sequence[object], model: type | None) -> list[Ru
     if _kind_of(node) == "decimal" and (model or any(map(_is_for_pydantic, notes))):
         options.setdefault("allow_inf_nan", False)
     for note in notes:
-        if type(note).__name__ == "_SecondCheck":
+        if isinstance(note, SecondCheck):
             rules += _second_rules(note)
         elif isinstance(note, if_loaded("msgspec", "Meta")):
             if model is None:  # pydantic ignores `Meta`
@@ -187,8 +187,8 @@ def _function_rule(note: Any) -> Rule | None:
     return None
 
 
-def _second_rules(check: Any) -> list[Rule]:
-    """Return the rules that an implementation adds with a `merged_types._SecondCheck`."""
+def _second_rules(check: SecondCheck) -> list[Rule]:
+    """Return the rules that an implementation adds with a `SecondCheck`."""
     members = node_of(check.hint).members
     choices = [rules_of(each, (*each.notes, check.note), None) for each in members]
     if len(choices) == 1:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import dataclasses
 import datetime
 import enum
 import inspect
@@ -34,7 +33,7 @@ from rpcfw._core.hints import (
     without_annotations,
 )
 from rpcfw._core.hints.shape import class_kind_of
-from rpcfw._core.interface.constraints import constraints_in
+from rpcfw._core.interface.constraints import SecondCheck, constraints_in
 from rpcfw._core.interface.implementation.equivalence import equivalence_key
 from rpcfw._core.interface.refusals import label
 from rpcfw._core.references import is_reference
@@ -99,7 +98,7 @@ def merged_type(declared: Any, implemented: Any, report: _Report, depth: int = 0
         merged = rebuilt(interface.type, tuple(merged_type(*pair, report, depth + 1) for pair in pairs))
     elif _is_stricter(implementation.type, interface.type):
         if _is_refinement(implementation.type):
-            added.insert(0, _SecondCheck(implementation.type))
+            added.insert(0, SecondCheck(implementation.type))
         else:
             report(label(implementation.type))
     if merged == interface.type and not added:
@@ -117,7 +116,7 @@ def _added_notes(interface: _Annotation, implementation: _Annotation, report: _R
     members = _members(interface.type)
     known = [*interface.notes, *(note for each in members for note in _unwrapped(each).notes)]
     added = [
-        _SecondCheck(_without_items(interface.type), note) if _overlaps(note, known) else note
+        SecondCheck(_without_items(interface.type), note) if _overlaps(note, known) else note
         for note in _new_notes(implementation.notes, known, report)
     ]
     # A FastAPI marker such as `Query(gt=0)` holds both a constraint and the source of the value. If the marker was
@@ -136,7 +135,7 @@ def _added_notes(interface: _Annotation, implementation: _Annotation, report: _R
         interface.type in (Any, object) or (interface.type, implementation.type) == (int, float)
     ):
         cls = int if interface.type is int else _without_items(implementation.type)
-        added = [_SecondCheck(cls, note) if type(note).__module__ == "msgspec" else note for note in added]
+        added = [SecondCheck(cls, note) if type(note).__module__ == "msgspec" else note for note in added]
     return added
 
 
@@ -270,7 +269,7 @@ def _counterpart(member: Any, candidates: tuple[Any, ...], report: _Report) -> A
     if len(choices) == 1:
         return choices[0]
     if choices and _can_check_twice(choices) and _class_of(member) in (str, int, float):
-        return Annotated[_class_of(member), _SecondCheck(Union[tuple(choices)])]  # noqa: UP007  # a tuple of members
+        return Annotated[_class_of(member), SecondCheck(Union[tuple(choices)])]  # noqa: UP007  # a tuple of members
     if any(
         _may_validate(each) or _is_stricter(each, member) for each in candidates if each is not types.NoneType
     ):
@@ -375,35 +374,6 @@ def _constraint_names(note: Any) -> set[str]:
         for name in (*constraints_in([part]), "max_digits", "decimal_places", "strict", "allow_inf_nan")
         if getattr(part, name, None) is not None
     }
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class _SecondCheck:
-    """An annotation that makes pydantic check a validated value against another type and its constraint."""
-
-    hint: Any
-    # None if `hint` itself is the restriction, as for a Literal.
-    note: Any = None
-
-    def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> Any:
-        second = handler.generate_schema(Annotated[self.hint, self.note])
-        # pydantic ignores `msgspec.Meta`, but its schemas have the same names for constraints.
-        if type(self.note).__module__ == "msgspec":
-            second = {**second, **constraints_in([self.note]), "regex_engine": "python-re"}
-            if self.note.tz is not None:
-                second["tz_constraint"] = "aware" if self.note.tz else "naive"
-        second = {
-            "type": "function-wrap",
-            "function": {"type": "no-info", "function": _keep_class},
-            "schema": second,
-        }
-        return {"type": "chain", "steps": [handler(source), {"type": "nullable", "schema": second}]}
-
-
-def _keep_class(value: Any, validate: Callable[[Any], Any]) -> Any:
-    """Validate a value, but discard a conversion to another class, because the interface determines the class."""
-    result = validate(value)
-    return result if type(result) is type(value) else value
 
 
 def _without_items(hint: Any) -> Any:
