@@ -5,6 +5,13 @@
 Routes and access rules can be declared on the class that implements a service. No server runs here, so this module must
 infer which class is served. Where that is uncertain, it adds entries to the schema, from which `rpcfw check` prints
 notes.
+
+These implementations are not compared:
+
+- If one implementation adds declarations, its bases and the implementations that add none.
+- A class that the module only imports.
+- Classes in a package's `__main__.py`, or in a module that fails to import.
+- A class that implements a `Ref` interface without inheriting from it. There is no note unless it has an access rule.
 """
 
 from __future__ import annotations

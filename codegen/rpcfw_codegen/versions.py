@@ -2,6 +2,17 @@
 
 This module loads the schemas and formats the report. The comparison is in
 `rpcfw._core.interface.versions.compatibility`.
+
+These declarations are compared as constraints:
+
+- Numbers: bounds, `multiple_of`, `allow_inf_nan`, `max_digits` and `decimal_places`.
+- Text and collections: lengths, `pattern` and its flags, `ascii_only` and `coerce_numbers_to_str`.
+- Dates and times: bounds, a required or forbidden timezone, and types such as `PastDate`.
+- Formats: `UrlConstraints`, and types such as `HttpUrl`, `EmailStr`, `UUID4`, `IPv4Address` and `FilePath`.
+- Any type: `Strict`, `Predicate` and `SkipValidation`.
+- A model's configuration: `strict`, `str_min_length`, `str_max_length`, `allow_inf_nan` and `extra="allow"`.
+
+A `Ref` is compared by service name. If a schema file does not record that name, class names are compared instead.
 """
 
 from __future__ import annotations

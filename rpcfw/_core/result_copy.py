@@ -2,6 +2,13 @@
 
 The caller must get the same reply from the copy as from the original. Secrets make that difficult: they are normally
 replaced with a *mask* of asterisks, but a validator or a computed field may need their values.
+
+A secret is therefore stored unmasked if its mask is invalid, as for `Secret[int]`, or if another value is derived
+from it. Such a result is rejected if it also has a secret in a field that is not declared as one. A result is also
+rejected if a serializer inside `Json[...]` would change it again.
+
+In JSON, a copied model inside `Any` has its fields by name, without aliases or computed fields. The exception is a
+replay of a call that first used JSON, which equals the first response if the store keeps `Outcome.result_for_json`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,17 @@
 
 Decoding can cost far more than sending, for example if the body is compressed. A caller without credentials must not be
 able to cause that work.
+
+Reading the arguments of an invalid request raises `RpcError` without the reason, and the request is rejected even if
+that error is caught. A first read after the call has ended can also raise it, because the body has been released.
+`repr` shows `<not decoded>` in place of the arguments.
+
+Some parsing still precedes authentication:
+
+- In a multipart form with a streamed file, the parts before the file are separated, but not validated.
+- For Connect with GET, the message in the URL is unescaped.
+- If `Http` and `Grpc` serve the same path, the top-level keys of JSON without `Connect-Protocol-Version` are read to
+  select the protocol.
 """
 
 # pyright: reportGeneralTypeIssues=false

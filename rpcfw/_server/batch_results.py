@@ -3,6 +3,25 @@
 Results may share objects with each other, or a buffer with the next batch, so callers may need copies. A result may
 also hold a remote object, which is passed by reference. If its caller was cancelled, that object must be released,
 unless another caller receives it too.
+
+These rules apply at every depth:
+
+| Part of a result | With `copy=True` |
+|---|---|
+| A built-in collection, a numpy array or a byte buffer | Copied |
+| A message, such as a model or a dataclass | Copied, but attributes that are not fields are shared |
+| An object that is passed by reference, is a service, or has a cleanup hook | Shared |
+| A SQLAlchemy row | Shared |
+| Another object from the standard library, such as a lock or a file | Shared |
+| A subclass of `dict`, `list`, `UserDict` or `UserList` | Copied with `copy.deepcopy` |
+| Another collection of your own class that has further attributes | Shared |
+| An object that computes its attributes in `__getattr__` | Shared |
+| Any other object that defines `__deepcopy__` | Copied with that method |
+| Any other object that defines `__new__` or `__del__` | Shared |
+| Any other object | Copied with all its attributes |
+
+If a result contains a reference cycle, or if `__deepcopy__` fails, only its collections, arrays, buffers and messages
+are copied.
 """
 
 from __future__ import annotations

@@ -5,6 +5,16 @@ Programs for release 0.4.0 rely on this inference. Do not extend it; `batch_resu
 Buffers are copied, because the next batch may overwrite them. An object that the service keeps is not copied, because
 its caller may have loaded it to modify it. Only its reference count distinguishes it from an object that was created
 for this batch, which is called "new" here. A new object is copied if the results of several callers contain it.
+
+| Part of a result | Without `copy` |
+|---|---|
+| An array or a byte buffer that is the result, or is inside new objects | Copied |
+| A new collection or message that several callers receive | Copied |
+| An object that the service keeps | Shared, with a warning if it has a view of a buffer |
+| An object in a reference cycle, or a mapping proxy | Shared, with a warning if it has a view of a buffer |
+| An object that is passed by reference | Shared |
+| A remote object of a cancelled call that nothing else holds | Released |
+| Any other remote object of a cancelled call | Not released, with a warning if it has a cleanup hook |
 """
 
 from __future__ import annotations

@@ -1,6 +1,18 @@
 """Infers from a guard's source whether None admits a call, if its annotation does not say.
 
 Programs for release 0.4.0 rely on this inference. Do not extend it; `guard_results` has the explicit rules.
+
+The first row that matches one of the guard's `return` statements applies:
+
+| The guard returns | Effect of None | Warning at startup |
+|---|---|---|
+| Anything, but its source file is missing | Rejects | Yes |
+| A variable, an attribute, an item, or a call in `_LOOKUPS` | Rejects | Yes |
+| A condition, such as `user and user.is_admin` | Rejects | If it also returns None or a call |
+| True | Fails with `UNKNOWN` | If it also returns None or a call |
+| Any other call, except those in `_PREDICATES` | Admits | Yes |
+| Another value, except False | Admits | If it also returns None |
+| Only False and None | Admits | No |
 """
 
 from __future__ import annotations

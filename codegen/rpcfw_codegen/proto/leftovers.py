@@ -2,6 +2,9 @@
 
 Several commands may share an output folder, so a file is not outdated merely because one command does not generate it.
 A file that has another name than the generator would give it is a user's copy.
+
+A module records its import folder in a `# Source folder` comment, which `--check` ignores. The comment is missing if
+the command has absolute paths and the folder is outside the project.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Helpers for substituting the type variables of generic classes.
 
 The types must already have been resolved by the `annotations` module.
+
+A type variable is bound wherever it occurs, as in `list[Page[T]]`. However, if pydantic validates a dataclass that
+inherits from `Box[User]`, it leaves the inherited fields as built-in types. Declare `Box[User]` itself there.
 """
 
 from __future__ import annotations

@@ -4,6 +4,16 @@ An encoded value only has a family: null, a boolean, an integer, a float, text, 
 two members share a family. Classes can share one if they have a discriminator field, or if they are dataclasses that
 each have a required field of their own. Any other union is *untagged*: the sender names the member that it holds,
 except in JSON, where pydantic selects one.
+
+The member is not named in these places either, so pydantic may select another one that accepts the same data:
+
+- A field that has a serializer or `exclude_if`, and a class that has a `model_serializer`.
+- The extra fields of a model.
+- A dict key, so a `UUID` for `str | UUID` arrives as text.
+- Outbox messages, and the state of a replicated service. A snapshot corrects the difference, or is not taken.
+- A union inside a recursive alias that is also one of its members, such as `list[Json | UUID]` in `Json`.
+
+A `Path` in a model's field of type `Path | Any` arrives as a `str`. Remove `Any` from the union.
 """
 
 from __future__ import annotations

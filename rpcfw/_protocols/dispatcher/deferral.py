@@ -2,6 +2,17 @@
 
 Decoding costs CPU time and runs validators, which an unauthenticated caller should not be able to trigger. Such a
 request therefore enters the middleware as an `UndecodedCall`, and a decoding error is raised inside the middleware.
+
+The caller's credentials decide when a request is decoded, and how observers receive an invalid one:
+
+- With a *known token* that has the required roles, it is decoded before any middleware runs, and reported to
+  `refuse`. A known token is one of `StaticTokens`, or an unexpired one that `JwtTokens` has already verified.
+- With other credentials, it is decoded once `Login` accepts them, and reported to `begin` and `end` with `refused`
+  set.
+- If the caller is rejected, it is never decoded. `begin` and `end` report the authentication error.
+
+An accepted caller gets the same error in both cases. If middleware before `Login` only calls the handler from inside
+its stream, that error ends the stream.
 """
 
 from __future__ import annotations

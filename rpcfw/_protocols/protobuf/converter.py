@@ -6,6 +6,12 @@ value of a message's attribute. None in place of either function means that the 
 A `Form` is the structure of a declared type. Values are either instances of that type, or *plain*: dicts, lists and
 scalars that msgspec or pydantic validates separately. In plain data, the name of a model's field is *marked* with
 `PREFIX` if the field is unset, that is, not in `model_fields_set`.
+
+A serializer's output is rejected in these cases:
+
+- The field's protobuf type cannot hold it.
+- It is an `int` for a `float` whose validator reads the input. A model sends it as a `float`, with a warning.
+- It is text for `bytes`, either outside a model, or in a model with a validator that reads the text.
 """
 
 from __future__ import annotations

@@ -5,6 +5,12 @@ is a Python module, so that packaging tools include it, but it is only read as d
 
 The numbers of a class are stored under a *key*: its name, or ``Status#2`` for a second class named ``Status``. The
 place that uses a class selects its key, so the class can move to another module.
+
+A file with such a second key has format 2, and all others have format 1. In a union, classes with the same name are
+identified by their tags, or else by their modules.
+
+Classes that already share their numbers in a lock file continue to share them. A new response or error also shares
+the numbers of the only class with its name, because a server can use those before the file is updated.
 """
 
 from __future__ import annotations

@@ -4,6 +4,16 @@ A present field counts as set, and an absent field as unset. Additional fields h
 .proto files or of reflection, so other programs ignore them as unknown fields.
 
 In a model's built-in data, the name of an unset field starts with `PREFIX`. Such a name is called *marked*.
+
+If the peers have different versions of a model:
+
+- A field that only the sender declares is dropped, even if the receiver has `extra="allow"`.
+- An extra field that the receiver declares is dropped unless the receiver has `extra="allow"`. It is rejected if its
+  type contains a class with fields.
+- An unset field may arrive with the receiver's default instead of the sender's.
+
+The inner levels of a recursive alias are sent as a `Value`. In it, field 18006 marks a `float` that is a whole
+number, and field 18002 or 18004 marks an unset field.
 """
 
 from __future__ import annotations

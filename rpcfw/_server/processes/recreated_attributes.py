@@ -6,6 +6,19 @@ not extend it; `on_process_start` is the explicit way to create state there.
 Copying is not always possible or right: a connection cannot be pickled, a model may be huge, and copies of a random
 number generator repeat each other. So a process creates a "default instance" by calling the class without arguments,
 compares it with the served instance, and only takes the attributes that the program has configured.
+
+The constructor may also run in a temporary process.
+
+| Attribute | In a pool process |
+|---|---|
+| Over 1 MiB, and reproduced by the constructor or attached to shared memory | Recreated |
+| Different each time, such as random weights | Recreated with a warning, unless the lifespan changes it |
+| Over 1 MiB, and different in each process | Recreated with a warning, unless the lifespan changes it |
+| Unpicklable, or a `numpy.memmap` over 1 MiB | Recreated without later changes, which may go undetected |
+| A random number generator without a seed | Recreated, so a later seed may be ignored |
+
+A process also warns if a class attribute differs from the server's, or if all processes would draw the same random
+numbers. If the service has an `on_process_start` method, even an empty one, none of these warnings is logged.
 """
 
 from __future__ import annotations

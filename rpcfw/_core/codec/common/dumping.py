@@ -5,6 +5,12 @@ key then gets a *mark* for the receiver; see `marks`.
 
 To do so, each part of pydantic's output must be paired with the object that it came from, although a program's
 serializer may have sorted or filtered a list.
+
+Values are serialized with `round_trip=True`. If pydantic serializes a dict as JSON, as it does for a dict of URLs,
+its keys become text. Keys that then collide, such as 1 and "1", are rejected.
+
+If a serializer reorders a list of models, items with equal values can arrive with each other's `model_fields_set`.
+Reorder the list before you send it instead.
 """
 
 from __future__ import annotations

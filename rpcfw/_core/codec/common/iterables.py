@@ -1,6 +1,10 @@
 """Makes the `Iterable` fields of pydantic models readable more than once.
 
 pydantic stores an iterator in such a field. Encoding would exhaust it, so that a retry would send an empty list.
+
+The iterator in the sender's model is therefore replaced with a list of its remaining items. Threads that first send a
+model at the same time can each get a part of them. The receiver gets pydantic's iterator, which only validates an
+item when it is read.
 """
 
 from __future__ import annotations

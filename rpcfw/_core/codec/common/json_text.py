@@ -2,6 +2,8 @@
 
 A field that the sender did not set is normally sent with a mark on its name; see `marks`. `Json[...]` sends a model as
 JSON text, which has no such marks, so its unset fields are left out of the text instead.
+
+A union member's tag, and a field whose value differs from its default, arrive as set.
 """
 
 from __future__ import annotations

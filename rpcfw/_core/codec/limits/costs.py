@@ -6,6 +6,19 @@ defaults. Its price lets a receiver reject it before decoding it. Types are give
 The prices cover what the size of a message does not limit: fields that the sender omits, and scalars that become larger
 objects. Integers, strings and dates are free. Prices are in bytes, measured on CPython 3.11, and rounded up where
 creating the object is slow. The module `prices.py` adds up the prices for a message.
+
+A field costs 16 to 96 bytes, even if the sender omits it. Up to a few KiB are charged for a mutable default, a
+registered class, a row of a SQLModel table, a recursive union, and a value with a serializer or a validator of the
+input. In protobuf's JSON, each comma in a `FieldMask`, or in any string inside an `Any`, costs 256 bytes. `bounds`
+adds a surcharge for messages with very many containers or values.
+
+The price does not include:
+
+- Objects that the program's validators create.
+- The real size of a factory's result.
+- The content of `pydantic.Json` strings, and of fields with an `AliasPath`.
+- The copy of a dict key that pydantic makes for each invalid field below that key.
+- The time to build a set or dict whose keys have equal hashes, which a sender can arrange for `UUID` keys.
 """
 
 from __future__ import annotations

@@ -8,6 +8,13 @@ When pydantic validates JSON, the error for each missing field also holds a copy
 `json_validator` limits the memory for these errors.
 
 A copy is built from the validator's *core schema*, the nested dict with which pydantic describes a type.
+
+pydantic still keeps all errors if a plugin observes validation, or if a model has its own `__init__`, a wrap
+validator, or a recursive alias beside models with another `model_config`. Apart from missing fields, only
+`max_values` limits these errors.
+
+A union of four or more members without a discriminator reports a single error if the JSON document is larger than 1
+MiB divided by the size of its widest union.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ msgspec ignores the metadata of annotated_types and pydantic, so a pydantic vali
 
 A `Node` is a parsed type annotation, and its *notes* are the items of its `Annotated` metadata; see `rpcfw._core.tree`.
 Fields that the sender did not set have a *mark* on their name; see `common.marks`.
+
+A validator such as `BeforeValidator` receives the input. If the type that it annotates contains a union of models,
+the defaults of their unset fields are validated too.
 """
 
 from __future__ import annotations

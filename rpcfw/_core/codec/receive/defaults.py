@@ -5,6 +5,12 @@ the input, so pydantic does not validate it. Any other unset field, such as an I
 and removed from `model_fields_set` afterwards.
 
 In decoded data, the mark is `PREFIX` at the start of the field's name; see `common.marks`.
+
+The field of a default factory therefore counts as set while validators run. Inside an `Iterable` field, it stays set.
+
+A default can be a sentinel object. JSON cannot represent an arbitrary one, so the field must be set before the model
+is returned over HTTP, as in FastAPI. No protocol can send an unset sentinel that a `model_serializer` leaves in its
+output.
 """
 
 from __future__ import annotations

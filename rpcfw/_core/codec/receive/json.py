@@ -1,6 +1,18 @@
 """Decodes JSON as a declared type, with the same validation as the native format.
 
 Pydantic models read their own JSON, so aliases behave as they do in FastAPI.
+
+A string with a lone surrogate is rejected, and the error can wrongly say that the request was truncated.
+
+As in FastAPI, a model reads the string "1e999" as infinity. The number 1e999 is only rejected in some short requests.
+
+If a model has a registered class or an array as a field, pydantic validates it in Python mode, even for JSON
+requests. If pydantic has its own JSON format for a registered class, such as `complex`, the model uses that format.
+
+A null `struct_pb2.Value` in a union with None arrives as None.
+
+If the validator of a `Decimal` reads the input, it receives a number as a float, as in FastAPI. It receives text if a
+float would change the digits, as for 1.10.
 """
 
 from __future__ import annotations

@@ -9,6 +9,14 @@ Before pydantic validates a model, its data is prepared in up to three steps, wh
 A field is *unset* if it is not in the sender's `model_fields_set`; see `common.marks`. A union is *untagged* if its
 members look alike on the wire, so that the sender names the member; see `tree.unions`. A *table* is a SQLModel table.
 `targets` defines dialects and placeholders.
+
+As for any instance that is passed to a model, pydantic runs the `after` and `wrap` model validators of a member from
+step 2 again. It may also pass the value to the validators of the other members. The model validators of a strict
+pydantic dataclass also run twice if pydantic keeps all errors; see `limits.fail_fast`.
+
+A table's constraints, such as `max_length`, `FutureDate` and `EmailStr`, are only checked if the column's type also
+has one of the program's validators. Any column may be None, so `RootModel(None)` arrives as None. A model that
+extends a table without being one is an ordinary model.
 """
 
 from __future__ import annotations

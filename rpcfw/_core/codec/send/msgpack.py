@@ -4,6 +4,9 @@ Encoders write every field of an object, so a subclass or an ORM row could leak 
 each type, `Reducer` builds a test for the values that are safe as they are (see `exact`), and a function that converts
 the others. A `Node` is a parsed type annotation; see `rpcfw._core.tree`. A type is *special* if it is sent in another
 form, for example because it has a serializer or is a registered class.
+
+A pydantic dataclass is encoded like a standard one, after its `field_serializer` and `model_serializer` methods have
+run.
 """
 
 from __future__ import annotations

@@ -4,6 +4,17 @@ For example, PostgreSQL returns a `Decimal` for `AVG` and `SUM`, and SQLite retu
 
 Converting each number of a long result would take far longer than encoding it. A collection is therefore left as it is
 if its encoding would not change, and is otherwise converted by *column*: all values of one declared type at once.
+
+Results and server streams are converted on every protocol. That includes collections, a `TypedDict`, a union with
+None, and a dict or row that is returned in place of a class:
+
+- For `float`, any real number becomes the nearest float.
+- For `int`, a whole number such as `Decimal("3.00")`, 3.0 or True is valid. Other numbers are never rounded.
+- For `bool`, only a number that equals 0 or 1 is valid, although protobuf may send another `int` as True.
+
+The native protocol does not convert a number in an argument, a dict key, a declared error's own field, a union such
+as `float | str`, or an instance of a dataclass, a Struct or a `NamedTuple`. Outside a pydantic model, the receiver
+then rejects 1 for a `bool`, and reads a `Decimal` as text, which a `float` rejects.
 """
 
 from __future__ import annotations

@@ -5,6 +5,12 @@ that still matches the annotated type is written as that type. Any other object 
 
 A `Node` is a parsed type annotation, and a *note* is an item of its `Annotated` metadata; see `rpcfw._core.tree`.
 *Marks* identify the fields that are not in `model_fields_set`; see `common.marks`.
+
+A serializer with `when_used="json"` only applies to JSON.
+
+If a `PlainSerializer` returns `model.model_dump()` and its return type is a dict or `TypedDict` with `Base64Bytes`,
+those bytes can be encoded twice, as in pydantic. Return the decoded bytes, or declare the return type as plain
+`dict`.
 """
 
 from __future__ import annotations

@@ -6,6 +6,19 @@ is to convert it to the data that is encoded.
 
 Such a value is read by the ordinary decoder, which runs validators. Serializers are skipped, unless a validator may
 depend on their output. To find that out, the value is decoded again and compared.
+
+These values are exceptions:
+
+- A model's serializer is applied if it depends on a private attribute or a subclass, because neither is copied.
+- A model is serialized if it is in `Any`, or in a field that pydantic serializes. So is a model under a validator
+  that receives the input, if that validator is outside a model.
+- A `datetime` is converted to UTC in `Any`, in a union with a type other than None, and under a validator that
+  receives the input.
+- A secret with a JSON serializer is stored unmasked outside a model.
+- If a necessary serializer drops an excluded field that is set, storing a model fails. Another class loses the field.
+- Storing fails if an excluded field refers back to its parent.
+- A serializer inside `Json[Model]` runs twice on the argument of an `in_process` method, which can change its value.
+  Declare the field as `Model` instead.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Handles the classes that a type does not declare: subclasses, and the models and rows in an `Any`.
 
 These classes are only known when a value arrives, so their rules are added on first use. See `exact` for rules.
+
+JSON omits a row's column if a flush has expired it, as with `onupdate`, and the session is closed or async.
 """
 
 from __future__ import annotations

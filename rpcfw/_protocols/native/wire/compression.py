@@ -2,6 +2,9 @@
 
 Each chunk is compressed on its own. This bounds the work per frame, and lets the reader apply the same limits as for
 uncompressed chunks. See docs/reference/wire-format.md.
+
+rpcfw compresses messages of at least 64 KiB, in parts of up to 64 KiB. If a part shrinks by less than 10%, that part
+and the next 1 MiB of the message are sent uncompressed. rpcfw does not offer compression in tunnels.
 """
 
 from __future__ import annotations
