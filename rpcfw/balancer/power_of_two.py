@@ -4,6 +4,9 @@ Comparing two random nodes is nearly as good as comparing all of them, and it ke
 node (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 2001). The load is Finagle's peak EWMA
 latency multiplied by the calls in progress. The rule that picks a node once it has been idle for 3 seconds comes from
 go-kratos (selector/p2c).
+
+Between idle nodes that have no latency from the last `force_s` seconds, the balancer picks at random by weight. With
+more than 64 nodes, those shares are approximate.
 """
 
 from __future__ import annotations

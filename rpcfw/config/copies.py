@@ -1,6 +1,9 @@
 """Local copies of the last good version of a source, for processes that start while it is down or invalid.
 
 Like the snapshots of Nacos and Apollo clients, but only a version that passed validation is saved.
+
+Even without a `cache` folder, the workers of `rpcfw run` share a copy in a private folder in `/dev/shm` or the
+temporary folder.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 Sources spell one setting in different ways: `pool-size` or `POOL_SIZE`, an alias or the field's name, a nested table or
 a flat key such as "database.host". One source can only override another after both use the same spelling.
+
+The keys inside the table that an `AliasPath` names must be spelled exactly.
+
+If `AliasChoices` contains an `AliasPath`, use the same choice in every source. As in pydantic-settings, different
+choices do not override each other, and can fail validation.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 pydantic-settings reads them again for every version of the settings. If one is damaged, it reads a temporary copy of
 the last good contents instead.
+
+If a nested `BaseSettings` class reads JSON from a file in its own `secrets_dir`, emptying that file blocks reloads of
+the other settings too. rpcfw logs the cause and keeps the previous configuration. Restore the file's contents.
 """
 
 from __future__ import annotations

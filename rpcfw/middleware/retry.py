@@ -3,6 +3,17 @@
 A retry is safe if the call definitely did not run, if its method is idempotent, or if the server can deduplicate it
 (see `IdempotencyKeys` and `IdempotencyCache`). Delays use exponential backoff with full jitter (Brooker, "Exponential
 Backoff And Jitter", 2015). The decision logic is in the `attempts` module.
+
+A handler can pass on the `UNAVAILABLE` error of its own backend, with the details. A cluster client then still
+retries an idempotent call, because another server may have healthy backends:
+
+- If `retry_after_s` is too long to wait for, as with open circuit breakers, the client retries without that delay,
+  until the same server requests it twice.
+- If `waited_s` shows that the handler waited for a backend that is down, the client only retries after the first
+  attempt, and only if there is time for another such wait.
+
+If the cluster has no untried server, one retry goes to a server that has already failed the call. Pinned calls and
+the calls of replicated services do not fail over in this way.
 """
 
 from __future__ import annotations

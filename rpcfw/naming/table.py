@@ -5,6 +5,9 @@ enforces the global and per-client limits. A registration belongs to the last pr
 Redis. A name belongs to the process that bound it first.
 
 If a delayed request arrives after a newer one, its lease can expire up to one lease period late.
+
+If another process replaces a registration and then removes it, the original returns when its lease is next renewed.
+If the service is full by then, the original's process logs the limit and retries.
 """
 
 from __future__ import annotations

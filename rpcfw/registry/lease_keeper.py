@@ -3,6 +3,9 @@
 A single task performs all operations in order, so operations on the same key never race. Like a Kubernetes controller,
 it reconciles the store with the desired state and keeps retrying through outages. A `LeaseStore` communicates with the
 store.
+
+If a server cannot renew its registration, it logs a warning with the reason and keeps retrying. An expired etcd token
+is replaced automatically.
 """
 
 from __future__ import annotations

@@ -1,6 +1,12 @@
 """`Statistics` counts calls for `rpcfw console`, and serves the counts to callers that have its token.
 
 Counts are totals per process. The console computes rates from the difference between two reports.
+
+A timeout has no exception type. An exception group with one member shows that member.
+
+A server records up to 20 combinations of code and exception type per method. Further errors only have a code.
+
+A gRPC call that is cancelled in the last 5% of its timeout (at most one second) counts as `DEADLINE_EXCEEDED`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Detects a forgotten `await`, which would let a transaction commit without one of its steps or messages."""
+"""Detects a forgotten `await`, which would let a transaction commit without one of its steps or messages.
+
+A missing `await` is not detected for a `send` in a session's event listener.
+
+With a custom store, a missing `await` is only detected for a `send` in the saga's block, and never for `is_new`.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,16 @@
 To undo a step after a crash, the coordinator must know that it may have run, and in which database. A service can
 have several shards, so the client asks each server for the ID of its database, logs that ID before it sends a step,
 and keeps all retries of the step on that database.
+
+Over gRPC, a saga ID that is not ASCII or starts with a space is sent in the header `saga-id-bin`.
+
+If two sagas call a step with the same key, `IdempotencyCache` replays the first result, and these rules apply:
+
+- The second saga waits for the first. If the step is undone, the second saga runs it again.
+- Both sagas must belong to the same application.
+- If the second saga holds another key, it may abort instead of waiting, to avoid a deadlock.
+- Even after an undo, the cache replays errors and rejects other arguments.
+- The cache counts `keep_s` from the first saga, even if that saga aborted.
 """
 
 from __future__ import annotations

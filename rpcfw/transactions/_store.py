@@ -1,4 +1,8 @@
-"""The interface between the library and a database driver, and the SQL that differs between databases."""
+"""The interface between the library and a database driver, and the SQL that differs between databases.
+
+A wrapper that delegates to `SqlAlchemyStore` with `__getattr__` keeps its features, but the coordinator, the relay
+and steps can bypass the wrapper's own methods.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The data passes through up to three buffers: that of the TLS layer, that of the TCP transport, and that of the kernel.
 `Link.get_write_buffer_size` only reports the first one.
+
+On Linux and macOS, the server detects progress in the kernel's send buffer. On other systems and in simulations, it
+only sees progress when that buffer accepts more data, so a very slow client may need a larger `stall_s`.
 """
 
 from __future__ import annotations

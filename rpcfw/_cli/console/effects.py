@@ -5,6 +5,10 @@ accompanies an edit of a canary. `routing_warnings` describes a set of rules, re
 
 An instance is *drained* if it is disabled or has weight 0. A canary is *rolled back* if its percentage is 0. Routing
 turns the rules into filters. A filter that would leave no instance is *ignored*, and if it is *forced*, the call fails.
+
+The page's Drain and Undo buttons ask for confirmation if calls outside a canary's share would reach it, if calls
+would fall back to drained instances, or if no instance would be left. Remove always asks, and gives the same
+warnings. Roll back never asks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Keeps the recent rates and errors of a service, for the console's charts. There is no I/O here."""
+"""Keeps the recent rates and errors of a service, for the console's charts. There is no I/O here.
+
+The console keeps up to 50 kinds of error per service and minute.
+
+If a chart has more than six versions, the least busy ones share the line `(other)`.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 The worker sends its endpoints, its readiness and its health. The supervisor sends reserved ports and shutdown commands.
 If the socket closes, the supervisor has died and the worker shuts down gracefully. Only the supervisor starts this
 module, as ``python -m rpcfw._cli.serve.worker FD OPTIONS``.
+
+A worker listens immediately when the command starts, after `--reload` and after a crash. It waits until it is ready
+after SIGHUP. It also waits after a crash if the last SIGHUP is unfinished or has failed, and another worker is ready.
 """
 
 from __future__ import annotations

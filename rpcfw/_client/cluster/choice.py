@@ -1,4 +1,11 @@
-"""Selects the server for a call, taking routers, circuit breakers and earlier attempts into account."""
+"""Selects the server for a call, taking routers, circuit breakers and earlier attempts into account.
+
+If the routers or breakers reject all ready nodes while others are connecting, a call waits for those instead of
+failing.
+
+With `Sticky` or `ByTag`, the routers still see a node that is replacing its connection, for example after
+`max_age_s`. If they select no other node, the call waits for it, for at most a tenth of its timeout.
+"""
 
 # The candidates are filtered by traffic rules, circuit breakers, routers and the call's earlier attempts, in that
 # order. The balancer then picks one of the remaining nodes.

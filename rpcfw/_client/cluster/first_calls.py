@@ -1,4 +1,13 @@
-"""Holds a new client's first calls briefly, so that they do not all go to the node that connects first."""
+"""Holds a new client's first calls briefly, so that they do not all go to the node that connects first.
+
+A native node's first heartbeat accompanies the handshake, so the node is ready after two round trips, or three with
+TLS 1.3. A node that stalls between the two answers is used as a last resort.
+
+The wait ends after `first_call_wait_s`, or as soon as every other node is ready, is unhealthy or has refused the
+connection. Standby nodes, which have a worse priority, are not awaited. A pinned call does not wait, and neither does
+a client with more than 500 nodes and no routers. If all ready nodes have weight 0, calls wait until the other
+connection attempts end.
+"""
 
 from __future__ import annotations
 

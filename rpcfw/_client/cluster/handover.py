@@ -4,6 +4,9 @@ A call that is still queued has not run, so it can safely move to another node. 
 if it is idempotent, and otherwise waits for its reply or for the connection to close. Resending calls would make an
 overload worse, so each resent call takes a token from a retry budget. Repeated stalls can exhaust that budget, and sent
 calls then stay on their node until successful calls have refilled it.
+
+On a slow connection, a node has up to 2 seconds to answer a ping before it counts as stalled. The budget allows 50
+resent calls, plus one per ten completed calls.
 """
 
 from __future__ import annotations

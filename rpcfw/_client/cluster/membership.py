@@ -2,6 +2,12 @@
 
 A registry reports the complete list after each change. This module reduces that list to the addresses that have
 changed, so that a rolling deploy of thousands of instances does not take quadratic time.
+
+Routers, routing rules and most balancers rebuild their tables at the first call after a change. With rules, that
+covers all listed instances, even with a subset.
+
+A subset selects nodes with weight 0 last. For each node that is down or unhealthy, the client adds another, up to 50
+per group. When the node recovers, its replacement is dropped after `stale_node_grace_s`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,24 @@
 
 Thousands of simultaneous handshakes delay each other until all of them time out. Retrying thousands of dead nodes at
 the usual backoff takes a whole core. With the default backoff, small clusters stay below the limits.
+
+First attempts start with one node of each priority, version, zone and tag. The others follow by priority, in random
+order.
+
+Failing retries have two queues, each of which allows 100 at once and then 100 per second. One is for a node's first
+30 seconds of being down, and puts each node's first retry first. In the other, nodes take turns. With more than about
+75 dead nodes, each is therefore retried less often than `max_backoff_s`. While calls are waiting and no node is up,
+retries are five times as frequent. A server with several services is retried with the one that connected to it first.
+
+While first attempts are queued:
+
+- A call that finds no connected node waits until all were tried, even beyond `wait_s`. So does a broadcast. Deadlines
+  still apply.
+- A call that is pinned to a node connects to it immediately. So does one whose traffic rules need certain nodes.
+- If no connected node has the version that a rule selects, and the registry has no versions, the call waits for up to
+  `wait_s`.
+- If the routers exclude all connected nodes, the call waits for up to `wait_s`.
+- Standby nodes only receive calls once all nodes with a better priority have been tried.
 """
 
 from __future__ import annotations

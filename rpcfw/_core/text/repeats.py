@@ -2,6 +2,9 @@
 
 If the same error occurs more than five times in ten seconds, the first five are logged in full, and then only a count
 every ten seconds. This is not in `logs.py`, because code that must not import asyncio uses that module.
+
+If the repeats of an error have different messages, the count shows the latest one. The error is logged in full again
+after ten seconds with at most five occurrences. A server logs the remaining counts when it shuts down.
 """
 
 from __future__ import annotations

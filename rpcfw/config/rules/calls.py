@@ -1,4 +1,9 @@
-"""Attaches the current traffic rules to a client's calls. Calls of services without rules pass unchanged."""
+"""Attaches the current traffic rules to a client's calls. Calls of services without rules pass unchanged.
+
+If a client is used without `async with`, its first calls wait for the first rules. Their timeout starts after the
+wait, but they fail if an inherited deadline expires. If cached rules are available, they wait at most half of their
+timeout.
+"""
 
 from __future__ import annotations
 

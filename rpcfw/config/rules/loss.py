@@ -5,6 +5,11 @@ processes keep the last rules, but an edit would start from an empty document an
 
 Each process therefore writes the rules that it still uses, its "retained" rules, to the source's history document (see
 `history.py`). Edits on any machine then fail, and `rpcfw rules restore` can write the rules back to the source.
+
+Before `rpcfw rules set` creates a key, it waits one second for a process to record its rules.
+
+Without such a record, an edit still fails if a surviving history or a `cache` folder shows that the source was lost,
+emptied or truncated.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ container or object is `(hash of its label and the parts of its contents,)`. Fie
 left out.
 
 Stores keep these digests, so any change to them requires a new `FORMAT`.
+
+The comparison ignores the names of classes. Two members of an untagged union therefore count as the same argument if
+their data is the same, such as a `UUID` and its text.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Identifies duplicate calls by their idempotency key, method, user and arguments."""
+"""Identifies duplicate calls by their idempotency key, method, user and arguments.
+
+A key of type `bytes` does not match across protocols.
+"""
 
 from __future__ import annotations
 

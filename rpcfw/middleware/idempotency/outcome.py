@@ -1,4 +1,8 @@
-"""The result or error that is stored for an idempotency key, and helpers for creating such errors."""
+"""The result or error that is stored for an idempotency key, and helpers for creating such errors.
+
+An `int` in a `float` field of a dataclass is `2` in the first JSON response, and `2.0` in a replay. Assign a `float`
+if the text must be identical.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The time and the random numbers of commands. They come from the log entry, or from a unit test."""
+"""The time and the random numbers of commands. They come from the log entry, or from a unit test.
+
+While `now()` is ahead of the clocks, a restarted leader does not count the time between the last command and its
+restart. Leases then last longer.
+"""
 
 from __future__ import annotations
 

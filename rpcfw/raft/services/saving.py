@@ -2,6 +2,17 @@
 
 A member applies no commands while it saves. If that takes long, the members take turns, and the leader asks a follower,
 so that the leader and a majority keep answering.
+
+Before the leader uses a follower's copy, it compares that follower's state with its own, which takes several seconds,
+or longer for a very large state. The parts of that comparison follow each other without a pause, and commands run
+between them.
+
+The copy can include a divergence on the follower if `compare_state_s` is `None`, or if a command overwrites the value
+before the members compare it.
+
+After commands, each member checks its state piece by piece. That takes 1% of the time while commands arrive, and 10%
+otherwise. It finds a value that cannot be saved within seconds in a small state, and within minutes in a large one.
+The member reports the value in `rpcfw raft status` until you correct it.
 """
 
 from __future__ import annotations

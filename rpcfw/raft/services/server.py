@@ -1,4 +1,11 @@
-"""`serve`, which creates the server for one member of a replicated service."""
+"""`serve`, which creates the server for one member of a replicated service.
+
+If the final snapshot fails, the member logs `stopped without a snapshot`. If the event loop is blocked until the end
+of the shutdown, `rpcfw run` exits with status 1 without logging that error.
+
+A member that stops while it disagrees with the others, or is copying their state, keeps its log instead of taking a
+snapshot. That is not an error.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,10 @@ Everything here must be deterministic. The clock and the random seed come from t
 Each entry also adds a checksum of its outcome to the `Ledger`, which members compare to detect divergence. Two kinds
 of control entry support that: `RecordChecksums` and `CompareState`. They are disguised as commands that rpcfw 0.3
 skips, so that it can share a cluster with this release. `arguments.Command` describes the fields of a command.
+
+Reusing an idempotency key with other arguments fails, but the comparison skips dataclass and Struct fields with
+generated defaults. In a class with a post-init hook or model validator, it also skips those with placeholder defaults
+such as `None`.
 """
 
 from __future__ import annotations

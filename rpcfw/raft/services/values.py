@@ -3,6 +3,9 @@
 Snapshots are encoded in a thread, but msgspec holds the GIL for a whole call. A large collection is therefore handled
 in slices, whose msgpack headers are replaced to join or split them. Each value is wrapped in a map `{name: value}`,
 so that errors name the attribute.
+
+The garbage collector is off while a member saves its state. Only an attribute that is itself a long dict or list is
+encoded in parts, so another large attribute can hold the GIL for longer.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """DNS lookups for address records and SRV records (RFC 2782).
 
 This is the only module that uses dnspython, and it does not expose any of that library's types.
+
+A search domain that returns an error or no records is skipped. If one does not respond within `timeout_s`, the lookup
+fails.
 """
 
 from __future__ import annotations

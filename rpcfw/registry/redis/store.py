@@ -2,6 +2,8 @@
 
 Every failure raises `StoreUnavailable` with a message that names the server and the cause. Requires redis-py, whose own
 retries are disabled because the callers retry failed requests.
+
+If the Sentinel user may not subscribe to `+switch-master`, rpcfw polls for a failover every two seconds.
 """
 
 from __future__ import annotations

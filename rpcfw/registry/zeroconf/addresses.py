@@ -1,4 +1,7 @@
-"""Lists this host's IP addresses, and selects the ones to send multicast DNS packets from."""
+"""Lists this host's IP addresses, and selects the ones to send multicast DNS packets from.
+
+`zeroconf://all` only uses IPv6 on interfaces that have more than a link-local address.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,14 @@
 
 The caller passes in the packet contents and the time. Announcements are untrusted (RFC 6762, section 21), so all sizes
 are limited. When a limit is reached, existing registrations are kept and new ones are ignored.
+
+A delayed answer can list a server that has just left until its `ttl_s` expires. It can also undo a change to a
+registration until the next renewal.
+
+If a server's endpoints only differ in their host, a client lists one node: the lowest of those addresses that it
+receives announcements from, with IPv4 first. If that address is silent for `ttl_s`, the client uses the next one.
+
+If the announcements come from none of the addresses, as behind proxies, each address is a node.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 kazoo reconnects by itself, but ZooKeeper rejects it forever after losing its data. Like Apache Curator, this module
 therefore starts a new session once the connection has been down for longer than the session timeout.
+
+If a ZooKeeper server sends nothing for half of `lease_s` after a request, rpcfw connects to the next one. This
+timeout is at least 2 and at most 20 seconds.
 """
 
 from __future__ import annotations
