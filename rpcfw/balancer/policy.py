@@ -1,4 +1,9 @@
-"""The protocols that load balancers implement and use."""
+"""The protocols that load balancers implement and use.
+
+If you call `RoundRobin`, `SmoothWeighted`, `PowerOfTwo` or `LeastLoaded` from your own balancer, call its
+`start_at_random()` once, as a client would. Otherwise, a rotation starts at the same node in every client, and first
+calls do not follow the weights.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ every ten seconds. This is not in `logs.py`, because code that must not import a
 
 If the repeats of an error have different messages, the count shows the latest one. The error is logged in full again
 after ten seconds with at most five occurrences. A server logs the remaining counts when it shuts down.
+
+rpcfw counts repeated errors from unhandled exceptions, failed downstream calls, background work, `ErrorCodes`,
+`Failsafe`, `Failback`, the idempotency store, and the retries of sagas and the outbox.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The format of the `[rpcfw.rules]` table. Rules are data only: they contain no expressions or patterns."""
+"""The format of the `[rpcfw.rules]` table. Rules are data only: they contain no expressions or patterns.
+
+A `[rules]` table without the `rpcfw.` prefix belongs to your application. If its entries look like traffic rules,
+processes and `rpcfw rules` warn that they do not apply.
+"""
 
 from __future__ import annotations
 
