@@ -137,6 +137,18 @@ class GenericStub(Stub):
     Declared errors are raised as subclasses of `GenericError` that are generated from the schema. They have the same
     names and fields as the server's exception classes, but are distinct from any class that you import.
 
+    For untagged unions, these limits apply to `generic_stub`, `rpcfw call` and the console:
+
+    - The server only reads a member's name if the untagged unions around that value have names too.
+    - If a reply has an untagged union, any dict in it that consists of a known `$member` and a `$value` is replaced
+      with that value.
+    - Over gRPC, the inner levels of a recursive alias are a `google.protobuf.Value`, in which replies still have the
+      names.
+
+    A native call logs a warning if a dict in an argument has a key that its class does not declare. That check covers a
+    stub's first 10 calls of each method, and the outermost 100 values of each argument. It skips client streams. If the
+    server is newer than 0.5.0, it also skips classes with `extra="allow"`, a model validator or a post-init method.
+
     Example:
         ```python
         orders = await generic_stub(client, "shop.Orders")

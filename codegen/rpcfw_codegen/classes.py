@@ -131,7 +131,15 @@ class ServiceClasses:
             yield from write(method)
 
     def _needs_nominal_base(self) -> bool:
-        """Return whether type checkers must see the skeleton as a subclass in order to accept it as a `Ref`."""
+        """Return whether type checkers must see the skeleton as a subclass in order to accept it as a `Ref`.
+
+        The skeleton of an abstract class is accepted if all of the following are true:
+
+        - The interface extends `rpcfw.Remote`, or a service in the same module passes it by reference.
+        - It has no `__init__`, and all of its abstract members are remote methods.
+        - None of its methods has a dependency parameter or returns `AsyncGenerator`.
+        - It leaves `@rpcfw.in_thread` and `@rpcfw.in_process` on unary methods to the implementation.
+        """
         spec = self.interface.spec
         cls: Any = spec.interface
         if is_protocol(cls) or not (self.is_referenced or Remote in cls.__mro__):

@@ -524,6 +524,8 @@ def metadata_values(name: str, metadata: Metadata | None = None) -> list[str | b
 
     In contrast, `metadata[name]` joins repeated text values, and returns only the last binary value.
 
+    In the reply metadata of a gRPC call, `metadata[name]` prefers trailers to headers.
+
     Args:
         name: The key.
         metadata: The dict that was passed as `reply_metadata`. In a handler, omit it to read the caller's metadata.

@@ -37,6 +37,10 @@ DEFAULT_LISTEN: str = _DefaultUrl("tcp://127.0.0.1:0")
 class Endpoint:
     """The address of a server.
 
+    In the path of a Unix socket, `address` and `str(endpoint)` percent-encode all characters except ASCII letters,
+    digits and ``/_.-~``. If your path has others, connect with the `Endpoint` itself or your original URL, and do not
+    use it for a Raft member.
+
     Attributes:
         scheme: The transport: ``tcp``, ``tls``, ``unix``, ``mem`` or ``udp``.
             ``grpc`` and ``grpcs`` select gRPC over TCP and TLS.

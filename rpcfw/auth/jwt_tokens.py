@@ -131,6 +131,8 @@ class JwtTokens(TokenVerifier, KnownTokens, IssuerList):
     ) -> Self:
         """Create an authenticator that downloads a JSON Web Key Set when it is first needed, and follows its changes.
 
+        A download has three attempts of five seconds, and is limited to 512 KiB, 100 keys and three redirects.
+
         Args:
             url: The URL of the key set. It must use HTTPS, except on loopback or with `allow_http`.
             issuer: The accepted issuer or issuers. None accepts any issuer.

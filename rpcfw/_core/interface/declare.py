@@ -148,6 +148,13 @@ def on_release(function: F) -> F:
     The hook runs once no peer holds a reference to the object and its calls have finished. It takes no arguments. A
     sync hook runs in a thread.
 
+    If you pass the object again after its hook has started, calls wait for the hook to finish. The hook runs again
+    after the next release.
+
+    The hook may not run if a message cannot be encoded. If a result is dropped before encoding, the hook may not run
+    for an object that implements its interface through `__getattr__`, or that fits a message class beside validators or
+    serializers.
+
     Example:
         ```python
         @rpcfw.on_release

@@ -36,7 +36,19 @@ def new_server_loop() -> asyncio.AbstractEventLoop:
 
 
 def new_client_loop() -> asyncio.AbstractEventLoop:
-    """Create the loop of a blocking client. It is a uvloop, unless that could break the program."""
+    """Create the loop of a blocking client. It is a uvloop, unless that could break the program.
+
+    The client calls `asyncio.new_event_loop()` instead if one of these conditions holds at its first call:
+
+    - The program has set its own event loop policy, or uses nest_asyncio.
+    - gevent or eventlet has patched threading.
+    - `socket.socket`, its `connect` method, `socket.getaddrinfo` or `time.monotonic` has been replaced.
+    - Standard input, output or error is closed.
+    - The program has imported python-daemon, daemonize or daemonocle.
+
+    uvloop keeps two descriptors open for the life of the process. Every forked child closes those numbers, even if a
+    daemon has reused them for its own files.
+    """
     if _threads_are_greenlets():
         return _new_greenlet_loop()
     if _is_asyncio_customized() or _is_io_patched() or _may_become_daemon():

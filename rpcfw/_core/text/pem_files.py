@@ -48,7 +48,11 @@ def for_openssl(path: Path | str) -> Iterator[str]:
 
 
 def client_context(ca: str | os.PathLike[str] | None = None) -> ssl.SSLContext:
-    """Return an SSL context for a client that trusts the certificates in a PEM file, or the system's by default."""
+    """Return an SSL context for a client that trusts the certificates in a PEM file, or the system's by default.
+
+    TLS connections, registries, configuration stores and JWKS downloads do not use `ssl.VERIFY_X509_STRICT`, the
+    default since Python 3.13, unless the user passes an `SSLContext`.
+    """
     with for_openssl(os.fspath(ca or "")) as roots:
         context = ssl.create_default_context(cafile=roots or None)
     # Python 3.13 sets this flag. It rejects private CAs that tls:// accepts, such as those without `keyUsage`.

@@ -24,6 +24,11 @@ class Query:
     To pass a list, repeat the name, as in ``?tag=a&tag=b``. If exactly one marked parameter is a class with fields,
     such as a dataclass or a pydantic model, each of its fields is a separate query parameter.
 
+    A strict `int` with a `BeforeValidator` is not converted from the text of a query string, so it is rejected. Convert
+    it in the validator.
+
+    Unlike in FastAPI, a model's field of type `date | datetime` reads `2024-01-02T00:00:00` as a datetime.
+
     Attributes:
         alias: The name in the URL. Other protocols use the name of the parameter.
 
@@ -109,6 +114,11 @@ def set_response(
     """Set the status and headers of the response to the current call. If the call fails, neither is sent.
 
     Other protocols ignore the status, and send the headers as reply metadata.
+
+    `IdempotencyCache` replays the status and headers, so a custom store must keep `Outcome.response`. Guarded steps and
+    inbox methods bypass the cache.
+
+    A redirect has no body if the result is `None`. OpenAPI documents its body unless the return type allows `None`.
 
     Args:
         status: A status from 200 to 599. With 204, 205 or 304, the result is not sent.

@@ -88,6 +88,11 @@ def tool(  # noqa: PLR0913  # independent options
 ) -> Any:
     """Make a method a tool of the server's `Mcp` protocol. Its docstring tells the model what the tool does.
 
+    If the official Python client asks for the progress of a stream, it accepts only 1 MiB by default
+    (`max_sse_event_size`). A result counts twice toward that limit, because it is sent as data and as text.
+
+    Clients reject a result whose JSON differs from the declared type, such as NaN in a model or a masked `Secret[int]`.
+
     Args:
         function: The method.
         name: The name of the tool. Defaults to the name of the method.

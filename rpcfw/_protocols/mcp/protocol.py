@@ -39,6 +39,9 @@ class Mcp(HttpProtocol):
 
     The server's middleware, limits, observers and graceful shutdown apply to these calls too.
 
+    If your authenticator returns different roles for the methods of one service, a caller may see tools that it cannot
+    call.
+
     Args:
         listen: A separate address for MCP, such as ``"127.0.0.1:8080"``. By default, MCP shares the server's own ports.
         path: The path of the endpoint.

@@ -26,6 +26,20 @@ def from_servicer(
 
     If OpenTelemetry's gRPC server instrumentation is active when you call this function, it traces the service.
 
+    These rare cases are not in the servicer reference:
+
+    - A sync stream with `experimental_non_blocking`, such as `HealthServicer.Watch`, holds its thread only until the
+      method returns, although the stream stays open.
+    - A sync method that has a sync guard with `yield` runs in the guard's thread, outside the servicers' pool.
+    - A callback of a sync method's context runs in the event loop's default executor.
+    - If a method catches the error of an invalid stream message, or another thread receives it, the context becomes
+      inactive. The call fails when the method ends, or after one second.
+    - The values of a text header that is repeated over HTTP/1.1 or ASGI arrive joined with commas.
+    - If a method returns or yields an empty message of another class, such as `Empty()`, the caller receives the
+      default response. If it yields `None`, or a message of another class that has a field set, the call fails.
+    - If a servicer sets the trailer `grpc-status-details-bin`, only its details are kept. The code and message inside
+      it are replaced with those of the call.
+
     Args:
         servicer: The object that you would pass to ``add_GreeterServicer_to_server``. Sync methods run in threads.
         module: The module with the service's descriptor, such as ``greeter_pb2``.

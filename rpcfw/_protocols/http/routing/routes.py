@@ -30,6 +30,12 @@ _MEDIA_TYPE: Final = re.compile(r"([\w.+-]+/[\w.+-]+( *;[ -~]*[!-~])?)?", re.ASC
 class Route(ContractMarker):
     """The REST route of a method. Create one with `get`, `post`, `put`, `patch` or `delete`.
 
+    `{name:path}` matches an empty value only if no other route matches the request. For a route other than `get`, the
+    parameter's default must also be `""`.
+
+    In a value that is declared as `Any`, `exclude_unset` and `exclude_none` only affect pydantic classes. A replay from
+    `IdempotencyCache` keeps the fields of such a value.
+
     Attributes:
         verb: The HTTP method.
         path: The path template, such as ``/orders/{order_id}``. It can be empty if the service has a `prefix`.
