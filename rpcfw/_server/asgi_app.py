@@ -144,6 +144,9 @@ async def _following_uvicorn(shutting_down: asyncio.Event) -> AsyncIterator[None
 def asgi(*implementations: Any, http: Http | None = None, **options: Any) -> AsgiApp:
     """Create an ASGI application that serves the given implementations over HTTP.
 
+    If the application is mounted, or its paths are rewritten, `{name}` accepts `%2F` only in the last segment, and only
+    if no route matches the decoded path.
+
     Args:
         implementations: Instances of `@rpcfw.service` classes or of generated skeletons.
         http: The HTTP settings, such as ``Http(cors_origins=[...])``. An `Http` without an address in `protocols`

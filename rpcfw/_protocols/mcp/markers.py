@@ -93,6 +93,13 @@ def tool(  # noqa: PLR0913  # independent options
 
     Clients reject a result whose JSON differs from the declared type, such as NaN in a model or a masked `Secret[int]`.
 
+    An unknown field in an argument is an error. These types read their own input, so they accept any name at any depth:
+
+    - A type with a "before", "wrap" or "plain" validator, or with `SkipValidation`.
+    - A pydantic model with an `__init__` other than SQLModel's.
+    - A standard dataclass or a TypedDict that uses pydantic's `alias_generator`.
+    - A class that was passed to `rpcfw.register_type`.
+
     Args:
         function: The method.
         name: The name of the tool. Defaults to the name of the method.
