@@ -106,7 +106,7 @@ def table(found: list[Change]) -> Table:
     note = f"{len(found)} compared, {slower} slower by more than the rounds of both runs are apart."
     return Table(
         "compared with before",
-        ["what", "old, of raw", "new, of raw", "better (+), worse (-)", "noise", ""],
+        ["measurement", "old vs. baseline", "new vs. baseline", "better (+), worse (-)", "noise", ""],
         rows,
         note,
     )

@@ -1,6 +1,6 @@
-"""Draw the SVG charts of README.md and docs/internals/benchmarks.md from a results file.
+"""Draw the SVG charts of benchmarks/README.md and docs/internals/benchmarks.md from a results file.
 
-The background is transparent, and all colours are readable on white and on black.
+The background is transparent, and all colors are readable on white and on black.
 
     python -m benchmarks.figures FILE.json FOLDER
 """
@@ -23,7 +23,7 @@ from benchmarks.subject import Workload
 from benchmarks.tables import number, times
 
 OURS, PEERS, GREY = "#3f7fd0", "#d9730d", "#768390"
-_COLOURS = {Kind.OURS: OURS, Kind.PEER: PEERS, Kind.LIMIT: GREY}
+_COLORS = {Kind.OURS: OURS, Kind.PEER: PEERS, Kind.LIMIT: GREY}
 STYLE = {
     "font.family": "sans-serif",
     "font.size": 10.5,
@@ -57,20 +57,35 @@ class Panel:
     axis: str
 
 
-THROUGHPUT = [Panel(Workload.GET_ORDER, 64, "Calls per second, 64 in flight", "of raw uvloop, awaited")]
+THROUGHPUT = [
+    Panel(Workload.GET_ORDER, 64, "Calls per second, 64 in flight", "Relative to raw uvloop, awaited")
+]
 LATENCY = [
     Panel(
-        Workload.GET_ORDER, 1, "Median latency of a lone call (shorter is better)", "of raw uvloop, awaited"
+        Workload.GET_ORDER,
+        1,
+        "Median latency of a single call (shorter is better)",
+        "Relative to raw uvloop, awaited",
     )
 ]
 STREAMS = [
-    Panel(Workload.SERVER_STREAM, 1, "Small items per second, from the server", "of raw uvloop, batched"),
-    Panel(Workload.CLIENT_STREAM, 1, "Small items per second, from the client", "of raw uvloop, batched"),
-    Panel(Workload.ORDER_STREAM, 1, "Orders per second, from the server", "of raw uvloop, batched"),
+    Panel(
+        Workload.SERVER_STREAM,
+        1,
+        "Small items per second, from the server",
+        "Relative to raw uvloop, batched",
+    ),
+    Panel(
+        Workload.CLIENT_STREAM,
+        1,
+        "Small items per second, from the client",
+        "Relative to raw uvloop, batched",
+    ),
+    Panel(Workload.ORDER_STREAM, 1, "Orders per second, from the server", "Relative to raw uvloop, batched"),
 ]
 PAYLOADS = [
-    Panel(Workload.DOWNLOAD, 1, "1 MiB downloads, one at a time", "of blocking sockets"),
-    Panel(Workload.UPLOAD, 1, "1 MiB uploads, one at a time", "of blocking sockets"),
+    Panel(Workload.DOWNLOAD, 1, "1 MiB downloads, one at a time", "Relative to blocking sockets"),
+    Panel(Workload.UPLOAD, 1, "1 MiB uploads, one at a time", "Relative to blocking sockets"),
 ]
 
 
@@ -154,7 +169,7 @@ def _protocols(pyplot: Any, results: Results) -> Any:
     size = (_WIDTH, 1.25 * len(found) + 0.5)
     figure, grid = pyplot.subplots(len(found), figsize=size, sharex=True, squeeze=False, layout="constrained")
     figure.suptitle(
-        "Server CPU per call: rpcfw and the fastest measured peer (less is better)", weight="bold"
+        "Server CPU per call: rpcfw and the fastest other library (less is better)", weight="bold"
     )
     for axes, (title, cpu_us) in zip(grid[:, 0], found.items(), strict=True):
         bars = axes.barh(list(cpu_us), list(cpu_us.values()), height=0.7, color=[OURS, OURS, PEERS])
@@ -183,8 +198,8 @@ def _bars(pyplot: Any, results: Results, panels: Sequence[Panel]) -> Any:
     )
     for axes, panel in zip(grid[:, 0], panels, strict=True):
         _panel(axes, results, panel)
-    kinds = {"rpcfw": OURS, "peers": PEERS, "limits, with no framework": GREY}
-    handles = [pyplot.Rectangle((0, 0), 1, 1, color=colour) for colour in kinds.values()]
+    kinds = {"rpcfw": OURS, "other libraries": PEERS, "no framework": GREY}
+    handles = [pyplot.Rectangle((0, 0), 1, 1, color=color) for color in kinds.values()]
     figure.legend(handles, list(kinds), loc="outside upper left", ncols=3, frameon=False, fontsize=9)
     return figure
 
@@ -193,8 +208,8 @@ def _panel(axes: Any, results: Results, panel: Panel) -> None:
     judge = metric(panel.workload, panel.depth)
     cells, beyond = shown(results, panel)
     ratios = [results.ratio(cell, results.reference(cell)) or 0.0 for cell in cells]
-    colours = [_COLOURS[results.subjects[cell.subject].kind] for cell in cells]
-    bars = axes.barh([cell.subject for cell in cells], ratios, height=0.62, color=colours)
+    colors = [_COLORS[results.subjects[cell.subject].kind] for cell in cells]
+    bars = axes.barh([cell.subject for cell in cells], ratios, height=0.62, color=colors)
     for bar, cell in zip(bars, cells, strict=True):
         if results.subjects[cell.subject].kind is Kind.OURS and cell.subject != RPCFW:
             bar.set_alpha(_VARIANT)
@@ -210,7 +225,7 @@ def _panel(axes: Any, results: Results, panel: Panel) -> None:
     further = ", ".join(
         f"{cell.subject} {times(results.ratio(cell, results.reference(cell)))}" for cell in beyond
     )
-    axes.set_xlabel(panel.axis + (f" (beyond the picture: {further})" if further else ""))
+    axes.set_xlabel(panel.axis + (f" (not shown: {further})" if further else ""))
     axes.xaxis.set_major_formatter("{x:g}x")
     axes.grid(axis="x")
     axes.set_axisbelow(True)
@@ -229,7 +244,7 @@ def _curve(pyplot: Any, results: Results) -> Any:
         (AWAITED, "p50", lambda found: found.p50, PEERS, "-"),
     ]
     drawn = False
-    for subject, name, pick, colour, style in lines:
+    for subject, name, pick, color, style in lines:
         points = []
         for percent in LOADS:
             cell = results.cell(Workload.OFFERED_LOAD, percent, subject)
@@ -240,15 +255,15 @@ def _curve(pyplot: Any, results: Results) -> Any:
             drawn = True
             percents, values = zip(*points, strict=True)
             axes.plot(
-                percents, values, style, color=colour, marker="o", markersize=4, label=f"{subject}, {name}"
+                percents, values, style, color=color, marker="o", markersize=4, label=f"{subject}, {name}"
             )
     if not drawn:
         pyplot.close(figure)
         return None
     axes.set_yscale("log")
     axes.yaxis.set_major_formatter("{x:,g}")
-    axes.set_title("Latency over offered load, from when each call was due", loc="left")
-    axes.set_xlabel("offered load, % of what the subject does with 64 in flight")
+    axes.set_title("Latency by offered load, from each call's scheduled start", loc="left")
+    axes.set_xlabel("Offered load, in % of the rate with 64 calls in flight")
     axes.set_ylabel("microseconds")
     axes.grid(which="both")
     for side in ("top", "right"):

@@ -16,6 +16,8 @@ from benchmarks.subject import Workload
 from benchmarks.tables import Table, number, times
 
 _MARKED = re.compile(r"<!-- ([\w -]+) -->\n.*?<!-- end of \1 -->", re.DOTALL)
+_WELL_KNOWN = ("grpc.aio", "FastAPI", "Pyro5")
+_PROTOCOLS = "![Each protocol beside the fastest other library](../images/benchmark-protocols.svg)"
 BLOCKING_CLIENTS = ("rpcfw, blocking stub", "Pyro5", "thriftpy2")
 STARTED_SERVERS = (
     "rpcfw, rpcfw.serve",
@@ -26,10 +28,13 @@ STARTED_SERVERS = (
 
 
 def summary(results: Results) -> Table:
-    """Return a table that compares rpcfw with the other libraries."""
+    """Return a table that compares rpcfw with the best-known libraries and with the fastest other one."""
     ours = results.cell(Workload.GET_ORDER, 64, RPCFW)
     rows = []
-    cells = filter(None, [ours, *results.peers(Workload.GET_ORDER, 64)])
+    peers = results.peers(Workload.GET_ORDER, 64)
+    fastest = max(peers, key=_figure, default=None)
+    shown = [cell for cell in peers if cell is fastest or cell.subject in _WELL_KNOWN]
+    cells = filter(None, [ours, *shown])
     for cell in sorted(cells, key=_figure, reverse=True):
         alone = results.cell(Workload.GET_ORDER, 1, cell.subject)
         ratio = None if cell is ours else results.ratio(ours, cell)
@@ -43,23 +48,6 @@ def summary(results: Results) -> Table:
         )
     columns = ["Library", "Calls per second", "rpcfw's rate in comparison", "Median latency of a single call"]
     return Table("summary", columns, rows)
-
-
-def workers(results: Results) -> Table:
-    """Return a table that compares two workers with one, and shows how many cores each side used."""
-    rows = [
-        [
-            cell.subject,
-            number(_figure(cell)),
-            times(results.ratio(cell, results.reference(cell))),
-            number(median_of(cell, lambda found: found.server_cpu_us * found.per_s / 1e6)),
-            number(median_of(cell, lambda found: found.client_cpu_us * found.per_s / 1e6)),
-            f"{number(median_of(cell, lambda found: found.server_cpu_us))} µs",
-        ]
-        for cell in results.cells_of(Workload.WORKERS, 1)
-    ]
-    columns = ["Server", "Calls per second", "Relative to one worker", "Cores used by the server"]
-    return Table("workers", [*columns, "Cores used by the client", "Server CPU per call"], rows)
 
 
 def blocking_calls(results: Results) -> Table:
@@ -95,7 +83,7 @@ def write_script_tables(results: Results, page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     for table, subjects in ((blocking_calls(results), BLOCKING_CLIENTS), (startup(results), STARTED_SERVERS)):
         if len(table.rows) == len(subjects):
-            text = with_section(text, f"scripts: {table.title}", table)
+            text = with_section(text, f"scripts: {table.title}", body(table))
     page.write_text(text, encoding="utf-8")
 
 
@@ -109,7 +97,7 @@ def _client_cpu_ratio(cell: Cell, other: Cell | None) -> float | None:
 
 def _measured_on(results: Results) -> str:
     hardware = "{cpu}, {cores} cores, {python}".format_map(results.machine)
-    return f"Medians of {results.settings['rounds']} rounds on {hardware}."
+    return f"Measured on {hardware}, rpcfw {results.versions['rpcfw']}."
 
 
 def _figure(cell: Cell) -> float:
@@ -123,22 +111,25 @@ def filled(page: str, results: Results) -> str:
     """
     if "summary" not in _MARKED.findall(page):
         raise ValueError("the page needs '<!-- summary -->' and '<!-- end of summary -->'")
-    tables = {
-        "summary": summary(results),
-        "workers": workers(results),
-        **series_tables(results.series, judged=False),
-    }
+    tables = {"summary": summary(results), **series_tables(results.series, judged=False)}
+    bodies = {name: body(table) for name, table in tables.items()}
+    bodies["protocols"] = _PROTOCOLS
 
     def replacement(marked: re.Match[str]) -> str:
         name = marked[1]
-        text = tables[name].markdown().partition("\n\n")[2] if name in tables else "Not measured in this run."
+        text = f"{bodies[name]}\n\n{_measured_on(results)}" if name in bodies else "Not measured in this run."
         return f"<!-- {name} -->\n\n{text}\n\n<!-- end of {name} -->"
 
     return _MARKED.sub(replacement, page)
 
 
-def with_section(page: str, name: str, table: Table) -> str:
-    """Return a page with a separate benchmark's table between its markers.
+def body(table: Table) -> str:
+    """Return a table as Markdown, without its heading."""
+    return table.markdown().partition("\n\n")[2]
+
+
+def with_section(page: str, name: str, text: str) -> str:
+    """Return a page with a separate benchmark's text between its markers.
 
     The name must contain a colon, which hides the markers from `filled`.
     """
@@ -146,7 +137,6 @@ def with_section(page: str, name: str, table: Table) -> str:
     end = f"<!-- end of {name} -->"
     before, rest = page.split(start)
     _, after = rest.split(end)
-    _, _, text = table.markdown().partition("\n\n")  # without the heading
     return f"{before}{start}\n\n{text}\n\n{end}{after}"
 
 
@@ -156,7 +146,8 @@ def all_figures(results: Results) -> str:
     return (
         "# Benchmark results\n\n"
         "This file is generated from `latest.json`. The [manual](../../docs/internals/benchmarks.md) describes the\n"
-        f"method.\n\n{heading(results)}\n\n{tables}\n"
+        "method, and [benchmarks/README.md](../README.md) has the details of each comparison.\n\n"
+        f"{heading(results)}\n\n{tables}\n"
     )
 
 

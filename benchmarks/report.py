@@ -1,4 +1,4 @@
-"""The tables of a run: each figure with its ratio to the limit and to rpcfw.
+"""The tables of a run: each figure with its ratio to the baseline and to rpcfw.
 
 python -m benchmarks.report FILE.json [--markdown]
 """
@@ -32,22 +32,33 @@ from benchmarks.subject import Workload
 from benchmarks.tables import Table, number, times
 
 _NOTES = {
-    Workload.GET_ORDER: "A number there, an Order of five items back, as objects of the subject's own kind.",
-    Workload.ECHO: "16 bytes there and back.",
-    Workload.DOWNLOAD: "A number there, 1 MiB back, one at a time.",
-    Workload.UPLOAD: "1 MiB there, its length back, one at a time.",
-    Workload.LARGE_ECHO: "1 MiB there and back, one at a time. The rate counts one direction.",
-    Workload.SERVER_STREAM: "20,000 items of two ints, a float and a short text, from the server.",
-    Workload.CLIENT_STREAM: "The same from the client.",
-    Workload.ORDER_STREAM: "2,000 Orders from the server.",
-    Workload.MANY_CLIENTS: "16 tasks, each on a connection of its own, one call in flight.",
-    Workload.ONEWAY: "Calls without a reply; what arrived counts.",
-    Workload.WORKERS: "Clients and workers share all cores. The table of subjects describes the load.",
-    Workload.IDLE: "What the server's memory grows by for each connection, used once.",
-    Workload.COLD_START: "Medians of 5 imports in each round; memory of the server after 1,000 calls.",
-    Workload.OVERLOAD: "An open loop at three times the peak of a closed one, onset included. Latencies from when due.",
+    Workload.GET_ORDER: "The client sends a number, and receives an order with five items in the library's own types.",
+    Workload.ECHO: "The server echoes 16 bytes.",
+    Workload.DOWNLOAD: "Each call returns 1 MiB. One call is in flight.",
+    Workload.UPLOAD: "Each call sends 1 MiB and returns its length. One call is in flight.",
+    Workload.LARGE_ECHO: "The server echoes 1 MiB. One call is in flight, and the rate counts one direction.",
+    Workload.SERVER_STREAM: "The server streams 20,000 items, each with two integers, a float and a short string.",
+    Workload.CLIENT_STREAM: "The client streams 20,000 items, each with two integers, a float and a short string.",
+    Workload.ORDER_STREAM: "The server streams 2,000 orders.",
+    Workload.MANY_CLIENTS: "Each of 16 connections has one call in flight.",
+    Workload.ONEWAY: "The calls have no reply. Only calls that reach the server are counted.",
+    Workload.WORKERS: "The client and the workers share all cores. The table of subjects describes the load.",
+    Workload.IDLE: "The table shows the server's additional memory for each connection that has made one call.",
+    Workload.COLD_START: "Each round times five imports. The server's memory is measured after 1,000 calls.",
+    Workload.OVERLOAD: (
+        "The client starts calls at three times the server's peak rate, without waiting for replies. The figures "
+        "include the beginning of the overload. Latency is measured from each call's scheduled start."
+    ),
 }
-_RATIOS = "Of raw: the subject's figure over that of {}."
+_LEGEND = """\
+- A subject is a library in one configuration. A subject marked "no framework" uses sockets directly.
+- Figures are medians of the rounds.
+- Ratios are computed within a round, so they can differ from the ratio of two medians.
+- p50 is the median latency, and p99 is its 99th percentile. CPU time is per call or stream item.
+- "vs. baseline" divides the subject's figure by that of the baseline, which is named below the table. For `get order`
+  and `echo` with one call in flight, that figure is the median latency. Otherwise, it is the rate or the memory.
+- "rpcfw's advantage" compares the same figure. It is above 1 if rpcfw with its defaults is better than the subject.
+- "spread" is the difference between the highest and the lowest ratio of the rounds, relative to their median."""
 
 
 def tables(results: Results, *, judged: bool = True) -> list[Table]:
@@ -93,7 +104,7 @@ def _cpu_times(name: str, series: Sequence[Series], judged: bool) -> Table:
     header = ["Measurement", *subjects, f"rpcfw relative to {other}", "Range"]
     if judged:
         header.append("Target, at most")
-    return Table(f"CPU time per call: {name}", header, rows)
+    return Table(f"CPU time per call: {name}", header, rows, _rounds(series[0]))
 
 
 def rate_ratios(series: Series, subject: str) -> list[float]:
@@ -122,7 +133,11 @@ def _production(series: Series) -> Table:
         "rpcfw's rate in comparison",
         "Range",
     ]
-    return Table(series.title, header, rows)
+    return Table(series.title, header, rows, _rounds(series))
+
+
+def _rounds(series: Series) -> str:
+    return f"The range shows the lowest and the highest ratio of {len(series.rounds[RPCFW])} rounds."
 
 
 def _microseconds(values: Sequence[float]) -> str:
@@ -142,13 +157,13 @@ def _stage(results: Results, workload: Workload, depth: int) -> Table:
     metered = any(median_of(cell, _server_cpu) for cell in cells)
     header = [
         "subject",
-        *(["p50 us", "p99 us"] if timed else []),
+        *(["p50 µs", "p99 µs"] if timed else []),
         _heading(judge),
-        "of raw",
-        "rpcfw is",
+        "vs. baseline",
+        "rpcfw's advantage",
         "spread",
     ]
-    header += ["server us", "client us"] if metered else []
+    header += ["server CPU µs", "client CPU µs"] if metered else []
     ours = results.cell(workload, depth, RPCFW)
     rows = []
     for cell in cells:
@@ -165,7 +180,9 @@ def _stage(results: Results, workload: Workload, depth: int) -> Table:
         if metered:
             row += [number(median_of(cell, pick) or None) for pick in (_server_cpu, _client_cpu)]
         rows.append(row)
-    note = _NOTES[workload] + (f" {_RATIOS.format(reference.subject)}" if reference is not None else "")
+    note = _NOTES[workload]
+    if reference is not None:
+        note += f' The baseline is "{reference.subject}".'
     return Table(Stage(workload, depth, 0.0).title, header, rows, note)
 
 
@@ -191,7 +208,14 @@ def _better(results: Results, judge: Metric, ours: Cell | None, cell: Cell) -> s
 
 def _cold(results: Results) -> Table:
     figures = ("import_ms", "first_reply_ms", "server_mib")
-    header = ["subject", "import ms", "first reply ms", "server MiB", "first reply, of raw", "memory, of raw"]
+    header = [
+        "subject",
+        "import ms",
+        "first reply ms",
+        "server MiB",
+        "first reply vs. raw uvloop",
+        "memory vs. raw uvloop",
+    ]
     rows = []
     for cell in results.cells_of(Workload.COLD_START, 1):
         reference = results.reference(cell)
@@ -207,14 +231,14 @@ def _cold(results: Results) -> Table:
 def _overload(results: Results) -> Table:
     header = [
         "subject",
-        "peak/s",
-        "offered/s",
-        "goodput/s",
-        "of the peak",
+        "peak calls/s",
+        "offered calls/s",
+        "successful calls/s",
+        "successful vs. peak",
         "p50 ms",
         "p99 ms",
-        "refused p50 ms",
-        "p99 ms",
+        "rejection p50 ms",
+        "rejection p99 ms",
     ]
     rows = []
     for cell in results.cells_of(Workload.OVERLOAD, 1):
@@ -231,7 +255,7 @@ def _offered(results: Results, loads: Iterable[int]) -> Table:
     subjects = [RPCFW, AWAITED]
     header = ["load"]
     for name in subjects:
-        header += [f"{name}: calls/s", "p50 us", "p99 us", "p99.9 us"]
+        header += [f"{name}: calls/s", "p50 µs", "p99 µs", "p99.9 µs"]
     rows = []
     for load_percent in loads:
         row = [f"{load_percent} %"]
@@ -241,12 +265,12 @@ def _offered(results: Results, loads: Iterable[int]) -> Table:
             row += ["-"] * 4 if cell is None else [number(median_of(cell, pick)) for pick in picks]
         rows.append(row)
     note = (
-        "An open loop at a share of the calls per second that the subject does with 64 in flight. Latencies count from "
-        "when a call was due, so that a stall counts for all that it kept waiting. The client makes a task for each "
-        "call here, which the closed loop does not, and so gives out before 100 %; its collector looks after "
-        "every 10,000 new objects, for both."
+        "The client starts calls at a fixed rate, without waiting for replies. The load is a share of the subject's "
+        "rate with 64 calls in flight. Latency is measured from each call's scheduled start, so a stall counts for "
+        "every call that it delays. The client creates a task for each call, so it is saturated below 100%. Its "
+        "garbage collection threshold is 10,000 objects."
     )
-    return Table("latency over offered load", header, rows, note)
+    return Table("latency by offered load", header, rows, note)
 
 
 def _p50(found: Round) -> float | None:
@@ -281,7 +305,7 @@ def acceptance(found: Sequence[Criterion]) -> Table:
         met = {None: "not measured", True: "met", False: "NOT MET"}[criterion.met]
         asked = f"{bound} {criterion.asked:g}{_unit(criterion)}"
         rows.append([criterion.what, asked, measured(criterion), met])
-    return Table("acceptance", ["criterion", "asked", "measured", ""], rows)
+    return Table("acceptance", ["criterion", "target", "measured", "result"], rows)
 
 
 def measured(criterion: Criterion) -> str:
@@ -304,7 +328,7 @@ def verdict(found: Sequence[Criterion], *, quick: bool) -> str:
     text = f"acceptance: {len(judged) - len(missed)} of {len(judged)} met"
     text += f"; not met: {'; '.join(missed)}" if missed else ""
     return (
-        f"{text}\na quick run is a look and no verdict: its samples are short, of one round"
+        f"{text}\na quick run is only an estimate, because it has one round of short samples"
         if quick
         else text
     )
@@ -316,13 +340,13 @@ def _subjects(results: Results) -> Table:
     for name, info in results.subjects.items():
         versions = ", ".join(f"{package} {version}" for package, version in info.versions.items())
         rows.append([name, info.setting, versions])
-    return Table("subjects", ["subject", "setting", "versions"], rows, numbers=False)
+    return Table("subjects", ["subject", "configuration", "versions"], rows, numbers=False)
 
 
 def failures(found: Sequence[Failure]) -> Table:
     """Subjects that could not be measured."""
     rows = [[failure.subject, failure.what, failure.reason] for failure in found]
-    return Table("not measured", ["subject", "what", "why"], rows, numbers=False)
+    return Table("not measured", ["subject", "measurement", "reason"], rows, numbers=False)
 
 
 def heading(results: Results) -> str:
@@ -330,10 +354,9 @@ def heading(results: Results) -> str:
     machine, settings = results.machine, results.settings
     versions = ", ".join(f"{package} {version}" for package, version in results.versions.items())
     return (
-        f"{results.date}; {machine['cpu']}, {machine['cores']} cores, {machine['kernel']}, {machine['python']}; "
-        f"{versions}. Rounds: {settings['rounds']}; each figure is their median, each ratio the median of the rounds' "
-        "own ratios. Server and client run in processes of their own, each kept on a core. Server us and client us: "
-        "processor time for each call or item."
+        f"Measured at {results.date} on {machine['cpu']}, {machine['cores']} cores, {machine['kernel']}, "
+        f"{machine['python']}. Versions: {versions}. Rounds: {settings['rounds']}, unless a table says otherwise. "
+        "The server and the client are separate processes, pinned to one core each."
     )
 
 
@@ -347,12 +370,12 @@ def whole(results: Results, *, markdown: bool = False, judged: bool = True) -> s
     if results.failures:
         parts.append(failures(results.failures))
     rendered = [part.markdown() if markdown else part.text() for part in parts]
-    return "\n\n".join([heading(results), *rendered])
+    return "\n\n".join([heading(results), _LEGEND, *rendered])
 
 
 def _subject(results: Results, cell: Cell) -> str:
     kind = results.subjects[cell.subject].kind
-    return f"{cell.subject} (limit)" if kind is Kind.LIMIT else cell.subject
+    return f"{cell.subject} (no framework)" if kind is Kind.LIMIT else cell.subject
 
 
 def _figure(cell: Cell, name: str) -> float | None:

@@ -21,6 +21,7 @@ from benchmarks.processes import ROOT, SubjectFailed
 
 PICTURE = ROOT / "docs/images/benchmark-everyday.svg"
 PAGE = ROOT / "docs/internals/benchmarks.md"
+README = ROOT / "benchmarks/README.md"
 FULL = {"rounds": 5, "seconds": 0.3}
 FEATURES = {"rounds": 5, "seconds": 0.15}
 QUICK = {"rounds": 1, "seconds": 0.1}
@@ -52,7 +53,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="save the times of every round")
     parser.add_argument(
-        "--publish", action="store_true", help="update the picture and the tables in the manual"
+        "--publish",
+        action="store_true",
+        help="update the manual's picture and the tables in benchmarks/README.md",
     )
     return parser
 
@@ -101,8 +104,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         options.json.write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")
     if options.publish:
         picture.draw(measurement.series, PICTURE)
-        manual.write(measurement.series, PAGE)
-        print(f"Wrote {PICTURE} and {PAGE}", file=sys.stderr)
+        manual.write(measurement, PAGE, README)
+        print(f"Wrote {PICTURE}, {PAGE} and {README}", file=sys.stderr)
     if any(series.met is False for series in measurement.series.values()):
         return 1
     return 0

@@ -1,4 +1,4 @@
-"""Writes the ratios of the rows that the picture omits into the manual's page of benchmarks."""
+"""Writes the picture's caption into the manual, and the rows that the picture omits into benchmarks/README.md."""
 
 from __future__ import annotations
 
@@ -8,20 +8,27 @@ from statistics import median
 
 from benchmarks.everyday import report
 from benchmarks.everyday.cases import Row, Section
-from benchmarks.page import with_section
-from benchmarks.results import Series
+from benchmarks.everyday.rounds import Measurement
+from benchmarks.page import body, with_section
+from benchmarks.results import RPCFW, Series
 from benchmarks.tables import Table, times
 
 _HEADER = ("Call", "Compared with", "Native", "JSON")
+_PICTURE = "![Server CPU time relative to FastAPI and grpcio](../images/benchmark-everyday.svg)"
 
 
-def write(series: Mapping[Row, Series], page: Path) -> None:
-    """Replace the text between the markers of each section with the table of a complete run."""
-    text = page.read_text(encoding="utf-8")
-    for section in (Section.FEATURES, Section.TOGETHER):
-        text = with_section(text, f"everyday: {section}", _table(series, section))
-    text = with_section(text, f"everyday: {Section.SHAPES}", _shapes_table(series))
-    page.write_text(text, encoding="utf-8")
+def write(measurement: Measurement, page: Path, readme: Path) -> None:
+    """Replace the text between the markers of both files with the results of a complete run."""
+    series = measurement.series
+    caption = f"Measured on {report.hardware()}, rpcfw {measurement.versions[RPCFW]}."
+    _replace(page, "picture", f"{_PICTURE}\n\n{caption}")
+    for table in (_table(series, Section.FEATURES), _table(series, Section.TOGETHER), _shapes_table(series)):
+        _replace(readme, table.title, f"{body(table)}\n\n{caption}")
+
+
+def _replace(file: Path, name: str, text: str) -> None:
+    old = file.read_text(encoding="utf-8")
+    file.write_text(with_section(old, f"everyday: {name}", text), encoding="utf-8")
 
 
 def _table(series: Mapping[Row, Series], section: Section) -> Table:
@@ -33,15 +40,13 @@ def _table(series: Mapping[Row, Series], section: Section) -> Table:
         for row in rows
         if row.pairing.protocol == "native"
     ]
-    return Table(section, _HEADER, cells, f"Measured on {report.hardware()}.")
+    return Table(section, _HEADER, cells)
 
 
 def _shapes_table(series: Mapping[Row, Series]) -> Table:
     rows = [row for row in series if row.section is Section.SHAPES]
     cells = [[row.title, row.pairing.peer, _ratio(series[row])] for row in rows]
-    return Table(
-        Section.SHAPES, ("Call", "Compared with", "JSON"), cells, f"Measured on {report.hardware()}."
-    )
+    return Table(Section.SHAPES, ("Call", "Compared with", "JSON"), cells)
 
 
 def _ratio(series: Series) -> str:

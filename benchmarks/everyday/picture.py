@@ -1,4 +1,4 @@
-"""Draws the chart for the README: a panel of ratios for each protocol, on a transparent background."""
+"""Draws the chart for the manual: a panel of ratios for each protocol, on a transparent background."""
 
 from __future__ import annotations
 

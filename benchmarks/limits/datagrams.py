@@ -24,7 +24,7 @@ class Datagrams(Subject):
     name = "raw uvloop, datagrams"
     packages = ("uvloop",)
     workloads = frozenset({Workload.ONEWAY})
-    setting = f"{DATAGRAM_BYTES} bytes each, {BURST} at a time, then one datagram back"
+    setting = f"{DATAGRAM_BYTES} bytes per datagram; the server acknowledges each burst of {BURST}"
 
     def serve(self, ready: Callable[[str], None]) -> None:
         uvloop.run(_serve(ready))

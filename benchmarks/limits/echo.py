@@ -99,7 +99,9 @@ class Batched(Awaited):
 
     name = "raw uvloop, batched"
     workloads = frozenset({Workload.GET_ORDER, Workload.ECHO, *streams.WORKLOADS})
-    setting = "as awaited, the writes of a loop turn joined, 32 at a time; a frame per item, whose body is taken out"
+    setting = (
+        "a future per call, writes in batches of up to 32; the receiver extracts the body of each stream item"
+    )
     client = BatchingClient
     server = BatchingServer
     counter: ClassVar[type[streams.Counter]] = streams.Taker
@@ -118,7 +120,7 @@ class Counted(Batched):
 
     name = "raw uvloop, batched, only counted"
     workloads = streams.WORKLOADS
-    setting = "as batched, but only the headers of frames are looked at"
+    setting = "batched writes; the receiver reads only the header of each stream item"
     counter = streams.Counter
 
 
@@ -127,7 +129,7 @@ class Callbacks(Awaited):
 
     name = "raw uvloop, callbacks"
     workloads = frozenset({Workload.GET_ORDER, Workload.ECHO})
-    setting = "as awaited, with a callback in place of the future"
+    setting = "fixed sizes, one write per call and reply, a callback per call"
 
     async def _measure(self, ports: Mapping[str, int], task: Task) -> Sample:
         port, sizes = ports[task.workload], _SIZES.get(task.workload, ORDER)

@@ -28,7 +28,7 @@ class Epoll(Subject):
 
     name = "C epoll"
     workloads = frozenset(_SIZES)
-    setting = "cc -O2, fixed sizes, all that one read brought answered by one write"
+    setting = "cc -O2, fixed sizes, one write answers all requests of a read"
 
     def serve(self, ready: Callable[[str], None]) -> None:
         library = compiled()

@@ -35,7 +35,7 @@ class Run(Cold):
     """A server started by `rpcfw run`, as most are."""
 
     name = "rpcfw, rpcfw run"
-    setting = "import rpcfw; the same service by `rpcfw run`"
+    setting = "import rpcfw; the same service, started with `rpcfw run`"
     server = ("-m", "rpcfw", "run", "benchmarks.ours.minimal:Minimal", "--listen", "tcp://127.0.0.1:0")
 
 

@@ -200,7 +200,7 @@ class Bytes(Variant):
     """Bytes instead of messages."""
 
     name = "rpcfw, bytes"
-    setting = "as many raw bytes in place of dataclasses"
+    setting = "raw bytes of the same size in place of dataclasses"
     interface = orders = contract.RawOrders
 
 

@@ -24,7 +24,7 @@ class Overload(Subject):
     name = "rpcfw, overloaded"
     packages = ("rpcfw", "uvloop")
     workloads = frozenset({Workload.OVERLOAD})
-    setting = "handlers of some 0.3 ms, AdaptiveLimit()"
+    setting = "handlers that compute for about 0.3 ms, AdaptiveLimit()"
 
     def serve(self, ready: Callable[[str], None]) -> None:
         uvloop.run(_serve(ready))

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from benchmarks import machine
 from benchmarks.catalog import Entry, Kind
-from benchmarks.page import with_section
+from benchmarks.page import body, with_section
 from benchmarks.processes import ROOT, RunningSubject, SubjectFailed
 from benchmarks.progress import Bar
 from benchmarks.results import Round
@@ -141,7 +141,7 @@ def _report(rows: Mapping[str, Row], chosen: argparse.Namespace) -> None:
     _write(PUBLISHED_PICTURE if chosen.publish else PICTURE, picture.draw(rows.values()))
     if chosen.publish:
         page = PAGE.read_text(encoding="utf-8")
-        _write(PAGE, with_section(page, "transports: table", dataclasses.replace(table, note=notes)))
+        _write(PAGE, with_section(page, "transports: table", f"{body(table)}\n\n{notes}"))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -71,7 +71,7 @@ def test_a_feature_is_compared_with_the_same_call_without_it(size, baseline):
 
 def measure_half_the_time(rows, *_):
     found = {row: series("", "", {"rpcfw": [5], row.pairing.peer: [10]}, row.pairing.at_most) for row in rows}
-    return rounds.Measurement(found, {})
+    return rounds.Measurement(found, {"rpcfw": "9.9"})
 
 
 def test_features_selects_their_rows_and_a_row_without_a_goal_does_not_fail(monkeypatch, tmp_path):
@@ -92,16 +92,22 @@ def test_features_selects_their_rows_and_a_row_without_a_goal_does_not_fail(monk
     assert {row["met"] for row in rows} == {True, None}
 
 
-def test_publish_writes_the_features_into_the_manual(monkeypatch, tmp_path):
+def test_publish_writes_the_features_and_names_the_version(monkeypatch, tmp_path):
     page = tmp_path / "benchmarks.md"
     page.write_bytes(everyday.PAGE.read_bytes())
     monkeypatch.setattr(everyday, "measure", measure_half_the_time)
     monkeypatch.setattr(everyday, "PAGE", page)
+    readme = tmp_path / "README.md"
+    readme.write_bytes(everyday.README.read_bytes())
+    monkeypatch.setattr(everyday, "README", readme)
     monkeypatch.setattr(everyday.picture, "draw", lambda *_: None)  # the tests do not require matplotlib
     assert everyday.main(["--publish"]) == 0
-    text = page.read_text("utf-8")
+    text = readme.read_text("utf-8")
     assert "| Sync handler; Pydantic models: 1,000 | async handler | 0.50x | 0.50x |\n" in text
     assert "| Dicts: 50 | FastAPI | 0.50x | 0.50x |\n" in text
+    assert text.count("rpcfw 9.9.") == 3
+    text = page.read_text("utf-8")
+    assert "rpcfw 9.9." in text
     assert filled(text, load_results(ROOT / "benchmarks/results/latest.json")) == text
 
 

@@ -1,7 +1,10 @@
+import re
+
 import pytest
 
 from benchmarks.catalog import entries
 from benchmarks.page import BLOCKING_CLIENTS, STARTED_SERVERS, filled, write_script_tables
+from benchmarks.processes import ROOT
 from benchmarks.results import AWAITED, RPCFW
 from benchmarks.subject import Workload
 from tests.benchmarks.results import made_up, series
@@ -12,8 +15,30 @@ CALL = Workload.GET_ORDER
 def test_the_summary_compares_rpcfw_with_the_other_libraries():
     results = made_up({(CALL, 64, RPCFW): [120], (CALL, 64, AWAITED): [100], (CALL, 64, "nats-py"): [30]})
     page = filled("<!-- summary -->\nold\n<!-- end of summary -->\n", results)
-    rows = [[cell.strip() for cell in line.split("|")[1:4]] for line in page.splitlines()[4:-2]]
+    rows = [[cell.strip() for cell in line.split("|")[1:4]] for line in page.splitlines()[4:-4]]
     assert rows == [["rpcfw", "120", ""], ["nats-py", "30", "4x"]]
+
+
+@pytest.mark.parametrize(("rate", "is_shown"), [(30, True), (10, False)])
+def test_the_summary_shows_a_less_known_library_only_if_it_is_the_fastest(rate, is_shown):
+    results = made_up({(CALL, 64, "Pyro5"): [20], (CALL, 64, "nats-py"): [rate]})
+    page = filled("<!-- summary -->\n<!-- end of summary -->", results)
+    assert "Pyro5" in page
+    assert ("nats-py" in page) is is_shown
+
+
+def test_each_section_names_the_machine_and_the_version():
+    results = made_up({})
+    results.series.append(series("production", "", {RPCFW: [10]}))
+    names = ("summary", "protocols", "production")
+    page = filled("".join(f"<!-- {name} -->\n<!-- end of {name} -->" for name in names), results)
+    assert page.count("abacus, 2 cores, CPython 3.11, rpcfw 0 with the plain core.") == len(names)
+
+
+def test_the_manual_has_measured_figures_only_between_markers():
+    page = (ROOT / "docs/internals/benchmarks.md").read_text(encoding="utf-8")
+    prose = re.sub(r"(?s)<!-- ([^\n]+) -->\n.*?<!-- end of \1 -->", "", page)
+    assert re.findall(r"[\d.]+(?:x\b|%| µs| ms\b| times)|!\[.*", prose) == []
 
 
 def test_each_table_goes_between_its_own_markers():

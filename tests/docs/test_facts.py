@@ -175,7 +175,7 @@ def test_the_table_of_balancers_is_that_of_the_committed_results() -> None:
                 f"{document['pick_us'][result['policy']]['10']:.1f} µs",
             ]
         )
-    assert table("docs/internals/benchmarks.md", "policy") == expected
+    assert table("benchmarks/README.md", "policy") == expected
 
 
 @pytest.mark.slow
@@ -203,7 +203,8 @@ def test_the_figures_of_the_page_of_benchmarks_are_those_of_the_committed_result
         text,
         results.with_name("README.md").read_text("utf-8"),
     ), "python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmarks.md"
-    plots_of_page = re.findall(r"\]\(\.\./(images/benchmark-[\w-]+\.svg)\)", text)
+    text += (ROOT / "benchmarks/README.md").read_text(encoding="utf-8")
+    plots_of_page = re.findall(r"\]\(\.\./(?:docs/)?(images/benchmark-[\w-]+\.svg)\)", text)
     plots_of_page.remove("images/benchmark-everyday.svg")  # `make bench-everyday` draws it
     assert len(plots_of_page) == 6
     for name in plots_of_page:
@@ -286,13 +287,11 @@ def test_every_page_is_two_clicks_from_the_readme() -> None:
     assert not set(pages()) - found
 
 
-def test_the_readme_has_the_measured_speed() -> None:
-    text = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
-    results = load(ROOT / "benchmarks/results/latest.json")
-    ours, grpc = (results.cell(Workload.GET_ORDER, 64, name) for name in ("rpcfw", "grpc.aio"))
-    over_any = min(results.ratio(ours, peer) for peer in results.peers(Workload.GET_ORDER, 64))
-    assert f"made {round(results.ratio(ours, grpc))} times as many calls per second as grpc.aio" in text
-    assert f"and {round(over_any)} times as many as the fastest other library measured" in text
+def test_the_readme_leaves_measured_figures_to_the_benchmarks_page() -> None:
+    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    section = text.partition("## Performance")[2].partition("\n## ")[0]
+    assert "(docs/internals/benchmarks.md)" in section
+    assert not re.findall(r"\b\d+", section)
 
 
 def test_the_readme_links_to_each_core_feature() -> None:
