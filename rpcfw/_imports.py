@@ -2,6 +2,8 @@
 
 rpcfw imports most of its modules on first use. If that happens in a test that patches `sys.modules`, the end of the
 patch removes them again. A later import would then create a second copy of each class, and break `isinstance`.
+
+Modules in `_RELOADED_PREFIXES` are reloaded with their optional library.
 """
 
 import importlib

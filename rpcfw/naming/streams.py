@@ -3,6 +3,9 @@
 A `watch` stream sends a client the current servers of a service, which are read from a `LeaseTable`.
 
 This module only reads the table, and works the same for single and replicated registries.
+
+A watcher asks for changes in its metadata, because a new parameter would break custom implementations of
+`NameService`.
 """
 
 from __future__ import annotations

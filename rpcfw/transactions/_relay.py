@@ -6,6 +6,9 @@ until that batch has finished or `_TURN_S` has passed. That period is the lane's
 
 A message whose `due_at` is in the future hides all messages with its key from the queries. This keeps their order
 while the message waits for a retry, or while its sink (the function that receives it) is still running.
+
+The relay starts a sink only while its lease is valid, and no other instance can take its role before that lease is
+deleted.
 """
 
 from __future__ import annotations

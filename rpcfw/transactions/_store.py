@@ -2,6 +2,20 @@
 
 A wrapper that delegates to `SqlAlchemyStore` with `__getattr__` keeps its features, but the coordinator, the relay
 and steps can bypass the wrapper's own methods.
+
+To avoid a migration, format 1 keeps some records in the tables of others:
+
+| Record | Location |
+|---|---|
+| A step's database, server, trace and known success | `rows` of its branch in `rpcfw_transactions.state` |
+| A saga's `AbortReason` | An optional field of the JSON in `rpcfw_transactions.state` |
+| The database's ID | The row `database` of `rpcfw_instances` |
+| The relaying instance | A row `relay-...` of `rpcfw_instances` |
+| A message's trace and finished sinks | The row of `rpcfw_steps` with its ID |
+| The user who chose an inbox message's ID | `metadata` of its row in `rpcfw_steps` |
+| The attempt that holds an external step | A suffix of `transaction_id` in its row of `rpcfw_steps` |
+| The fields of a topic's types | Rows of `rpcfw_steps` with the state `type` |
+| A parked message | A row of `rpcfw_outbox` whose `application` starts with a tab |
 """
 
 from __future__ import annotations

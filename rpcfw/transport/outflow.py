@@ -5,6 +5,9 @@ The data passes through up to three buffers: that of the TLS layer, that of the 
 
 On Linux and macOS, the server detects progress in the kernel's send buffer. On other systems and in simulations, it
 only sees progress when that buffer accepts more data, so a very slow client may need a larger `stall_s`.
+
+With TLS, every protocol writes a large message in slices, because the TLS layer passes one write of any size on
+without pausing.
 """
 
 from __future__ import annotations

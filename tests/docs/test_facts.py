@@ -24,7 +24,6 @@ import rpcfw.router
 from benchmarks import balancers, plots
 from benchmarks.page import all_figures, filled
 from benchmarks.results import load
-from benchmarks.subject import Workload
 from rpcfw._cli.help_page import EXIT_CODES
 from rpcfw._cli.main import app
 from rpcfw.breaker import Recovery

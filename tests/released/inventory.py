@@ -18,11 +18,9 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 DOCS = Path(__file__).parents[2] / "docs/reference"
-OTHER_PUBLIC_MODULES = ("rpcfw.errors", "rpcfw_codegen")
-"""Public modules that docs/reference/api.md does not list."""
 ENTRY_POINTS = {"rpcfw.reflection": ("Reflection",), "rpcfw.cli.main": ("app", "main")}
 """Names that programs import although docs/reference/api.md does not list them."""
 BUILT_BY_RPCFW = ("rpcfw.connection",)
@@ -35,8 +33,8 @@ def take() -> dict[str, Any]:
     listed = _documented_names()
     return {
         "modules": {
-            module: _describe_names(module, {*_exported_names(module), *listed.get(module, ())})
-            for module in sorted({*listed, *OTHER_PUBLIC_MODULES})
+            module: _describe_names(module, {*_exported_names(module), *listed[module]})
+            for module in sorted(listed)
         },
         "commands": dict(_commands()),
     }
@@ -115,14 +113,7 @@ def _documented_names() -> dict[str, list[str]]:
 
 
 def _exported_names(module_name: str) -> list[str]:
-    module = importlib.import_module(module_name)
-    return getattr(module, "__all__", None) or [
-        name
-        for name, value in vars(module).items()
-        if getattr(value, "__module__", None) == module_name
-        and not name.startswith("_")
-        and not isinstance(value, TypeVar)
-    ]
+    return getattr(importlib.import_module(module_name), "__all__", [])
 
 
 def _describe_names(module_name: str, names: Iterable[str]) -> dict[str, Any]:

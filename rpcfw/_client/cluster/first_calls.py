@@ -7,6 +7,9 @@ The wait ends after `first_call_wait_s`, or as soon as every other node is ready
 connection. Standby nodes, which have a worse priority, are not awaited. A pinned call does not wait, and neither does
 a client with more than 500 nodes and no routers. If all ready nodes have weight 0, calls wait until the other
 connection attempts end.
+
+This wait, connection attempts and overdue pings use a `PeerTimer`, which advances in small steps so that a blocked
+event loop cannot use it up.
 """
 
 from __future__ import annotations

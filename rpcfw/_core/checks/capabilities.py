@@ -2,6 +2,9 @@
 
 `isinstance` is not enough for objects that users pass in. It accepts ``Mock(spec=...)``, and rejects a wrapper that
 forwards attributes with `__getattr__`.
+
+Users' classes need none of the internal base classes. Keep `provides` and runtime-checkable protocols out of
+ordinary calls, because they test each member.
 """
 
 from __future__ import annotations

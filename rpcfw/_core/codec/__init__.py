@@ -4,6 +4,13 @@ pydantic creates models and writes their JSON, and msgspec does everything aroun
 reads the fields of a model itself. All parts learn about types from `rpcfw._core.tree`.
 
 Each of these imports only those after it: `plan` and `arguments`, `send`, `receive`, `limits`, `common`.
+
+| Folder | Content |
+|---|---|
+| `send/` | Filtering, the conversion of dicts and rows, serializers, and the writers |
+| `receive/` | Validation, unset fields, and the explanation of errors |
+| `limits/` | The memory estimate, and validators that stop at the first invalid item |
+| `common/` | Errors, the `Walker` that conversions are built on, and access to pydantic and msgspec |
 """
 
 from rpcfw._core.codec.arguments import ArgumentsPlan, plan_of_arguments

@@ -170,8 +170,8 @@ struct Served {
     CallCounts *counter;     /* NULL if calls are not counted */
     double began;           /* on the clock of the observers */
     Py_ssize_t size;        /* the size of the encoded arguments */
-    uint32_t stream, ticks; /* native only: from the frame's header */
-    double heard_at;        /* native only: when the frame arrived */
+    uint32_t stream, ticks; /* from the frame's header; HTTP uses neither, and datagrams only `ticks` */
+    double heard_at;        /* native and datagrams: when the frame arrived */
     char registered;
     char replied;  /* whether the front end has sent the result, which ends the call */
     char observed; /* whether observers were notified that the call has started */

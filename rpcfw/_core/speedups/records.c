@@ -2,7 +2,10 @@
 
 It only handles exact matches, and calls pydantic for each value that has a constraint or a type such as an enum.
 If a value needs conversion, a field is missing or unknown, or an error occurs, it passes the whole message to the
-fallback decoder (msgspec or pydantic), which alone defines what is valid. */
+fallback decoder (msgspec or pydantic), which alone defines what is valid.
+
+It runs a field's "after" validator if the field contains no model and the validator takes only the value. It first
+decodes the message without validators, so that they run only once if the message is left to pydantic. */
 
 #include "objects.h"
 

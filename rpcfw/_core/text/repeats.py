@@ -8,6 +8,8 @@ after ten seconds with at most five occurrences. A server logs the remaining cou
 
 rpcfw counts repeated errors from unhandled exceptions, failed downstream calls, background work, `ErrorCodes`,
 `Failsafe`, `Failback`, the idempotency store, and the retries of sagas and the outbox.
+
+The counts belong to the event loop, so the servers and clients on one loop share them.
 """
 
 from __future__ import annotations

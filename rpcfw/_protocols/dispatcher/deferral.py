@@ -13,6 +13,8 @@ The caller's credentials decide when a request is decoded, and how observers rec
 
 An accepted caller gets the same error in both cases. If middleware before `Login` only calls the handler from inside
 its stream, that error ends the stream.
+
+The compiled core remembers a recognized token until the connection's metadata changes or one of its calls fails.
 """
 
 from __future__ import annotations

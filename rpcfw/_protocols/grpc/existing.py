@@ -1,4 +1,7 @@
-"""Creates the interface of a service from the ``_pb2`` module that protoc has generated for it."""
+"""Creates the interface of a service from the ``_pb2`` module that protoc has generated for it.
+
+A schema names a `_pb2` class in `message`, and describes it in `proto_messages` and `proto_files`.
+"""
 
 from __future__ import annotations
 

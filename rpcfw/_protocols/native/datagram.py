@@ -1,4 +1,8 @@
-"""Support for sending one-way calls and heartbeats as datagrams."""
+"""Support for sending one-way calls and heartbeats as datagrams.
+
+A datagram names its method in its metadata, so both sides cache that part. The compiled core leaves a datagram to
+the dispatcher if it has an idempotency key, a new token or over 4 KiB of metadata.
+"""
 
 # Each datagram holds one frame, and there is no handshake.
 # Each request carries its method name, because no method numbers were negotiated. Calls that expect a reply are

@@ -1,4 +1,8 @@
-"""The sending and receiving ends of a stream, with flow control."""
+"""The sending and receiving ends of a stream, with flow control.
+
+Unlike an async generator, a reply stream stays usable after a wait is cancelled. `mark_started` sends an empty
+batch or the response headers. The client reports this through a context variable, so middleware cannot hide it.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 `ProcessPoolExecutor` does not fit, because its processes share their pipes and locks. If one is killed while it uses
 them, that pool can hang. Here, each process has a pipe of its own.
+
+For each process, a second thread waits for its exit and then interrupts the pipe, which a forked child may still
+hold open. If a process dies, the pool kills the others, and the next call creates a new pool.
 """
 
 from __future__ import annotations

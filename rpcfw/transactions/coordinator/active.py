@@ -4,6 +4,10 @@ The task writes all pending events in one local transaction before it sends the 
 coordinator can therefore resume from its log.
 
 A gid is a global transaction ID, a branch is one call within a transaction, and a scheme is a commit protocol.
+
+With `retry_aborted`, a new attempt replaces the row of a finished one. Events name the `owner` token of their
+attempt, and an instance only updates its own rows, so a late event or a retried write cannot reach the next
+attempt.
 """
 
 from __future__ import annotations

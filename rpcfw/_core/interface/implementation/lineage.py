@@ -1,4 +1,8 @@
-"""Finds the members that a class gets from its interfaces, which generated skeletons name but do not extend."""
+"""Finds the members that a class gets from its interfaces, which generated skeletons name but do not extend.
+
+If an object also serves a base service, `Inherited.extensions` links each base method to the derived ones, whose
+safeguards then apply too.
+"""
 
 from __future__ import annotations
 

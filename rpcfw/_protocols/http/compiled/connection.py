@@ -4,6 +4,9 @@ The core sees each read first, and passes it to `parse` unless it can run the re
 runs here. If any code needs the `Call`, `call_of` creates the objects that the Python path would have created.
 
 "The core" is rpcfw's C extension, and "the Python path" is the ordinary `Http1Connection`.
+
+A suspended call without a deadline stays in the core until its connection reads data, closes or checks its
+timeouts, or until the server shuts down.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The chunks of a received message that stay compressed until the message is needed.
 
 A server with authentication uses this, so that a small request without credentials cannot fill megabytes of memory.
+
+The reader keeps the chunks that expand most. It cannot decide by method, because only a message's last frame names
+it.
 """
 
 from __future__ import annotations
