@@ -3,7 +3,7 @@
 Three servers announce themselves with multicast DNS, on the loopback interface only. Clients find them without
 knowing any address. Each balancer then distributes the same calls, while one server is busy with a long one.
 
-Run `python discovery.py` in this folder, or copy the file anywhere.
+Copy the file to any folder and run `python discovery.py`.
 """
 
 import asyncio

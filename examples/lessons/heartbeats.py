@@ -3,7 +3,7 @@
 A host that loses its network does not close its connections, so the client pings it and counts the missing
 replies. A server with a full disk still answers pings, so the client also counts its failed calls.
 
-Run `python heartbeats.py` in this folder, or copy the file anywhere.
+Copy the file to any folder and run `python heartbeats.py`.
 """
 
 import asyncio

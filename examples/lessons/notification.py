@@ -3,7 +3,7 @@
 Payment providers notify shops in this way. Unlike an outbox, it does not guarantee delivery. The sender therefore
 offers a query, which the receiver uses to reconcile its open orders.
 
-Run `python notification.py` in this folder, or copy the file anywhere.
+Copy the file to any folder and run `python notification.py`.
 """
 
 import asyncio

@@ -3,7 +3,7 @@
 If you commit a change and then publish an event, a crash in between loses the event. The outbox stores both in one
 transaction, and delivers the message later. It can arrive twice, so the receiver's inbox skips duplicates.
 
-It requires `pip install 'rpcfw[transactions]'`. Run `python outbox.py` in this folder, or copy the file anywhere.
+It requires `pip install 'rpcfw[transactions]'`. Copy the file to any folder and run `python outbox.py`.
 """
 
 import asyncio

@@ -5,7 +5,7 @@ value. If the promises report accepted values, the proposer must use the value w
 majorities overlap, so a value that a majority has accepted in the same ballot can never be replaced. Ballots must be
 unique, so Ada uses odd numbers and Bob even ones.
 
-Run `python paxos.py` in this folder, or copy the file anywhere.
+Copy the file to any folder and run `python paxos.py`.
 """
 
 import asyncio

@@ -6,7 +6,7 @@ stored it. If the leader stops, the others elect one that has all of those write
 Here, the leader shuts down and asks a follower to start the election. After a crash, a follower starts it when the
 leader's heartbeats have been missing for a random timeout, as `make demo-consensus` shows.
 
-Run `python raft.py` in this folder, or copy the file anywhere.
+Copy the file to any folder and run `python raft.py`.
 """
 
 import asyncio

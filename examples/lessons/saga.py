@@ -3,7 +3,7 @@
 An order takes a product from the stock and then charges a card. Each service has its own database. Nothing stays
 locked between the steps, so others can see a change that is undone later.
 
-It requires `pip install 'rpcfw[transactions]'`. Run `python saga.py` in this folder, or copy the file anywhere.
+It requires `pip install 'rpcfw[transactions]'`. Copy the file to any folder and run `python saga.py`.
 """
 
 import asyncio

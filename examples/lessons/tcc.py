@@ -3,7 +3,7 @@
 A shop reserves money at a bank. Unlike a saga's step, the reservation does not spend the money. It only holds it,
 so that neither the confirmation nor the cancellation can fail for lack of funds.
 
-It requires `pip install 'rpcfw[transactions]'`. Run `python tcc.py` in this folder, or copy the file anywhere.
+It requires `pip install 'rpcfw[transactions]'`. Copy the file to any folder and run `python tcc.py`.
 """
 
 import asyncio

@@ -4,7 +4,7 @@ Two-phase commit blocks while its coordinator is down. 3PC adds a pre-commit pha
 so that the participants can finish without the coordinator. It assumes that a silent participant has crashed. In a
 partition, that is false, and the two sides can decide differently.
 
-Run `python three_phase_commit.py` in this folder, or copy the file anywhere.
+Copy the file to any folder and run `python three_phase_commit.py`.
 """
 
 import asyncio

@@ -3,7 +3,7 @@
 In phase one, each bank locks its account and votes. In phase two, the coordinator sends its decision: commit if all
 voted yes, and otherwise abort. A bank that voted yes cannot decide alone, so it blocks while the coordinator is down.
 
-Run `python two_phase_commit.py` in this folder, or copy the file anywhere.
+Copy the file to any folder and run `python two_phase_commit.py`.
 """
 
 import asyncio
