@@ -63,6 +63,7 @@ nav:
       - operations/deployment.md
       - concepts.md
       - examples/README.md
+      - Lessons: []  # filled from examples/README.md
   - Guide:
       - guide/streaming.md
       - guide/middleware.md
