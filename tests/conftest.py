@@ -14,6 +14,7 @@ import os
 import signal
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
@@ -33,6 +34,8 @@ UVLOOP_MARKERS = {"tls": ["slow"], "unix": ["long"], "mem": ["long"]}
 """In that folder, `make test` uses uvloop only with TCP. tests/transport runs every transport on both loops."""
 SERVER_FIXTURES = {"etcd", "redis", "postgresql", "mariadb"}
 """A test that uses one of these fixtures is an integration test."""
+SAMPLE_STEP = 7
+"""`make test` runs one in so many cases of a `sampled` test. A prime varies each of several parameters."""
 TIME_LIMIT_S = 180.0
 """A test that takes longer is considered hung. The limit is generous, to allow for slow machines."""
 GRACE_S = 30.0
@@ -50,6 +53,7 @@ hypothesis.settings.load_profile("rpcfw")
 
 real_stderr = pytest.StashKey[int]()
 first_seeds = pytest.StashKey[dict[str, object]]()
+cases_seen = pytest.StashKey[Counter[str]]()
 LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
 
@@ -137,6 +141,8 @@ def implied_markers(item: pytest.Item) -> Iterator[str]:
             kept = marker.kwargs.get("but")
             if kept not in callspec.id if kept else any(callspec.indices.values()):
                 yield name
+    if item.get_closest_marker("sampled") and not is_in_sample(item):
+        yield "scenarios"
     if "seed" in callspec.params:
         seed = callspec.params["seed"]
         first = item.config.stash.setdefault(first_seeds, {}).setdefault(item.nodeid.partition("[")[0], seed)
@@ -144,6 +150,14 @@ def implied_markers(item: pytest.Item) -> Iterator[str]:
             yield "slow" if seed == first else "long"
     if item.path.is_relative_to(BOTH_LOOPS) and "uvloop" in callspec.id.split("-"):
         yield from UVLOOP_MARKERS.get(callspec.params.get("harness"), ())
+
+
+def is_in_sample(item: pytest.Item) -> bool:
+    """Count a case of a `sampled` test, and return whether `make test` runs it."""
+    seen = item.config.stash.setdefault(cases_seen, Counter())
+    test = item.nodeid.partition("[")[0]
+    seen[test] += 1
+    return seen[test] % SAMPLE_STEP == 1
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:

@@ -279,6 +279,7 @@ async def sender(protocol, *middleware, **options):
         yield functools.partial(send, server)
 
 
+@pytest.mark.sampled
 @every_protocol
 async def test_a_rejected_request_is_not_decompressed_or_validated(protocol, inflated):
     async with sender(protocol) as send:

@@ -310,6 +310,7 @@ async def test_users_of_two_issuers_with_one_key_set_do_not_share_idempotency_ke
 NOT_FOUND = [b"HTTP/1.1 404 Not Found\r\n\r\n"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", ["", "/tenants/shop", "/tenants/shop/"])
 @pytest.mark.parametrize("openid_page", [NOT_FOUND, [OK, b"<html>"]])
 async def test_discovery_reads_oauth_metadata_if_there_is_no_openid_document(path, openid_page):

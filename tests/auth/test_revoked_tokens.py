@@ -68,6 +68,7 @@ async def sender(way, endpoint, method):
         yield lambda text: getattr(notes, method)(UncheckedNote(text))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_scoped", [False, True])
 @pytest.mark.parametrize(
     ("way", "method"),

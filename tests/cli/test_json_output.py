@@ -40,6 +40,7 @@ VALUES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
 @pytest.mark.parametrize("indent", [None, 2])
 @pytest.mark.parametrize("name", VALUES)

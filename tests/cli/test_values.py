@@ -97,6 +97,7 @@ async def test_a_value_arrives_as_it_was_written(declared: Any, text: str, expec
         assert repr(await received(declared, word)) == repr(expected)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("declared", "text", "message"),
     [

@@ -205,6 +205,7 @@ async def test_an_edit_is_breaking_if_an_old_caller_notices_it(save, was, now):
         assert any(level == "BREAKING" for _, level in found(*sources)) == (before != after), sources
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("was", "now", "expected"),
     [
@@ -300,6 +301,7 @@ class Renamed(rpcfw.ServiceError, reason="MISSING", http_status=410): ..."""
     assert expected in found()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "provider",
     ["user", "functools.partial(user)", "lambda u=rpcfw.Depends(user): u", "User", "Guard()", "_own"],
@@ -356,6 +358,7 @@ def test_the_default_of_a_fastapi_marker_is_compared(save, now, expected):
     assert found() == expected
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("route", "was", "now", "kind"),
     [
@@ -489,6 +492,7 @@ def test_the_constraints_of_both_annotations_are_compared(save, declared, own, l
     assert any(level == "BREAKING" for _, level in found()) == bool(levels)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("was", "now", "expected"),
     [
@@ -530,6 +534,7 @@ class Stock:
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("source", "locked"),
     [

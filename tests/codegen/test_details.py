@@ -87,6 +87,7 @@ PLACES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("base", [enum.IntEnum, enum.IntFlag])
 @pytest.mark.parametrize("place", PLACES.values(), ids=PLACES)
 def test_a_member_with_another_value_is_breaking(verdict, base, place):
@@ -187,6 +188,7 @@ async def assert_newly_rejected(old, new, value):
             await client.stub(caller).take(value)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("old", "new", "value"), TIGHTENED)
 async def test_a_rule_that_rejects_an_old_value_is_breaking(verdict, old, new, value):
     box = model(old)
@@ -222,6 +224,7 @@ class Short(p.RootModel[str], str_max_length=3):
     pass
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [

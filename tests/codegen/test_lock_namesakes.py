@@ -83,6 +83,7 @@ def deploy(project, monkeypatch):
     return version
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("package", ["shop", "other"])
 @pytest.mark.parametrize("declared", ["{}.Status", "{}.Item", "Page[{}.Item]", "dict[str, {}.Item | int]"])
 def test_creating_and_updating_keep_all_numbers(deploy, package, declared):

@@ -140,6 +140,7 @@ def test_unusable_paths_are_reported(tmp_path):
             Config(App, tmp_path / name).explain()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "text"),
     [

@@ -119,6 +119,7 @@ def warnings_in(caplog):
     return [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("annotation", "body", "outcome", "warnings"), GUARDS)
 async def test_the_meaning_of_none(annotation, body, outcome, warnings, tmp_path, caplog):
     assert await outcome_of(define(annotation, body, tmp_path / "guards.py")) == outcome

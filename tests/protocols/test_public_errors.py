@@ -72,6 +72,7 @@ CASES = [
 PUBLIC = pytest.mark.parametrize("protocol", ["http", "connect", "mcp"])
 
 
+@pytest.mark.sampled
 @PUBLIC
 @pytest.mark.parametrize(("name", "cause", "shown"), CASES)
 async def test_the_public_gets_no_internal_cause(protocol, name, cause, shown, caplog):

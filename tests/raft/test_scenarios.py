@@ -8,6 +8,7 @@ from tests.raft.script import SCENARIOS
 FILES = sorted(SCENARIOS.glob("*.txt"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_nodes_behave_as_the_scenario_specifies(file):
     text = file.read_text(encoding="utf-8")

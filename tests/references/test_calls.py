@@ -150,6 +150,7 @@ async def test_a_proxy_can_be_dropped_in_another_thread(pair):
     await closed_once(local)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", [0, LARGE])
 async def test_a_returned_reference_arrives_before_its_release(pair, size):
     local = LocalFile()

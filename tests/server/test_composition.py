@@ -115,6 +115,7 @@ def test_invalid_arguments_are_rejected(options):
         rpcfw.serve(Stock(), **options)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("failure", [False, OSError("password=hunter2"), asyncio.CancelledError()])
 @pytest.mark.parametrize("kind", ["sync", "async", "awaitable"])
 async def test_all_health_reports_follow_a_check(kind, failure, caplog):

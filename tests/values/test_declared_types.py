@@ -186,6 +186,7 @@ PLACES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("position", ["value", "return"])
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("name", INVALID)

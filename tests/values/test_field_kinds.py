@@ -155,6 +155,7 @@ def service_of(model):
     return Echo
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("container", CONTAINERS)
 @pytest.mark.parametrize("scheme", ["tcp", "grpc"])
 @pytest.mark.parametrize("name", KINDS)
@@ -210,6 +211,7 @@ async def test_json_is_pydantics_and_matches_its_schema(name, container):
                 assert answer["result"]["structuredContent"] == expected
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("container", ["alone", "nested"])
 @pytest.mark.parametrize("name", KINDS)
 def test_stored_copy_is_complete(name, container):
@@ -418,6 +420,7 @@ def test_a_strict_model_with_a_serializer_accepts_each_member_of_a_union(code):
     assert repr(plan.decode(plan.encode(Coded(name="a", code=code))).code) == repr(code)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("extra", [int, Any])
 @pytest.mark.parametrize("method", ["commit", "in_thread", "watched"])
 @pytest.mark.parametrize("container", CONTAINERS)

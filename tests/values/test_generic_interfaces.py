@@ -116,6 +116,7 @@ NOT_BOUND_BY_PYDANTIC = ("inherited field in a model", "inherited pydantic field
 """These are sent as declared, but pydantic reads the users as dicts."""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", TYPES)
 async def test_a_generic_base_sends_the_declared_class(name):
     hint, around = TYPES[name]
@@ -209,6 +210,7 @@ async def layout_warnings(caplog, service, **options):
         return [message for message in caplog.messages if "0.5.0" in message]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", TYPES)
 async def test_a_layout_that_differs_from_0_5_0_is_reported_at_startup(name, caplog):
     [warning] = await layout_warnings(caplog, users_of(TYPES[name][0]))

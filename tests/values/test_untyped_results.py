@@ -124,6 +124,7 @@ def test_each_item_of_a_long_list_is_written_as_its_own_class():
     assert json.loads(json_encoder(Any)(items)) == [{"data": 1}] * 20 + [{"more": 2}, None]
 
 
+@pytest.mark.sampled
 @everywhere
 @pytest.mark.parametrize("middleware", [[], [hold_result]], ids=["direct", "middleware"])
 async def test_a_replay_has_the_json_of_the_first_response(declared, wrap, middleware):

@@ -42,6 +42,7 @@ def test_a_late_check_does_not_undo_the_answer_to_a_ping():
     assert not silence.stalled
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("detector", [None, lambda: PhiAccrual(3.0)], ids=["timeout", "phi"])
 @pytest.mark.parametrize("idle_s", [0, 0.03])
 @pytest.mark.parametrize("work_s", [0.05, 0.2, 0.7, 4])

@@ -197,6 +197,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.sampled
 @both_protocols
 @pytest.mark.parametrize("ending", ENDINGS)
 @virtual_time

@@ -26,6 +26,7 @@ class OnlyGpu:
         return "gpu" in labels
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("router", "labels"),
     [

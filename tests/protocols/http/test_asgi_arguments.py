@@ -148,6 +148,7 @@ async def check_readiness():
 check_transports = check_listen
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", [*inspect.signature(rpcfw.serve).parameters][1:])
 async def test_each_argument_of_serve_takes_effect(name):
     await globals()[f"check_{name}"]()

@@ -86,6 +86,7 @@ TYPES = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("declared", "text", "value"), TYPES, ids=range(len(TYPES)))
 async def test_a_value_keeps_its_type_and_its_json_form(declared, text, value):
     async with serving(service := echo_of(declared)) as site:

@@ -162,12 +162,14 @@ async def check_exclusion(declared, value, way, options, middleware=()):
             jsonschema.Draft202012Validator(schema).validate(body)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("option", ["exclude_unset", "exclude_none"])
 @pytest.mark.parametrize("kind", RESULTS)
 async def test_a_result_and_its_replay_omit_the_same_fields_as_in_fastapi(kind, option):
     await check_exclusion(*RESULTS[kind], "asgi", [option], [IdempotencyCache(scope=lambda call: "all")])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("option", ["exclude_unset", "exclude_none"])
 @pytest.mark.parametrize("kind", UNTYPED_RESULTS)
 async def test_a_model_in_an_untyped_value_omits_the_same_fields_as_in_fastapi(kind, option):

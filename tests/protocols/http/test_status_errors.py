@@ -93,6 +93,7 @@ def check_denied(response, status):
     assert response.headers["content-type"] == "application/json"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", ["fail", "fail_in_thread", "fail_in_guard", "fail_in_stream"])
 @pytest.mark.parametrize("status", [307, 404, 408, 422, 503])
 async def test_an_http_exception_gives_its_status_detail_and_headers(method, status, caplog):
