@@ -22,7 +22,7 @@ def decision() -> None:
 
 def duel() -> Script:
     """Show a livelock in which each proposer starts a higher ballot just before the other's proposal arrives."""
-    print("\nDuelling proposers. Each starts a higher ballot just before the other's proposal arrives.\n")
+    print("\nDueling proposers. Each starts a higher ballot just before the other's proposal arrives.\n")
     script = Script()
     script.run("acceptors a1 a2 a3")
     print(script.run("prepare p1"), end="")
