@@ -47,7 +47,7 @@ def customer() -> str:
 
 @contextlib.asynccontextmanager
 async def create() -> AsyncIterator[rpcfw.Server]:
-    """Create the server for ``rpcfw run examples.shop.cart:create``, and close its client afterwards."""
+    """Create the server for ``rpcfw run examples.shop.cart:create``, and close its client afterward."""
     settings = ServiceSettings.from_environment()
     async with connect(settings) as client:
         orders = Orders(settings.folder / "cart.db")
