@@ -5,11 +5,13 @@ The body is generated twice, because name conflicts can be resolved only once al
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Sequence
 
 from rpcfw._core.interface.declare import RESERVED
 from rpcfw._core.interface.spec import MethodSpec
 from rpcfw._core.tree import Reference, node_of
+from rpcfw.errors import InterfaceError
 from rpcfw_codegen.classes import Constants, ServiceClasses
 from rpcfw_codegen.discover import Interface
 from rpcfw_codegen.docstrings import docstring
@@ -107,8 +109,11 @@ def _referenced_by(interface: Interface) -> Iterator[type]:
     for method in interface.spec.methods.values():
         for hint in (method.result, *(parameter.type for parameter in method.parameters)):
             node = node_of(hint)
-            if node.holds(Reference):
-                yield from (part.cls.interface for part in node.walk() if isinstance(part, Reference))
+            if not node.holds(Reference):
+                continue
+            for reference in (part.cls for part in node.walk() if isinstance(part, Reference)):
+                with contextlib.suppress(InterfaceError):  # a name that only type checkers can resolve
+                    yield reference.interface
 
 
 def _specs(

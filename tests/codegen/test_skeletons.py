@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 
 import httpx
 import pytest
@@ -354,3 +355,32 @@ def test_class_decorators_can_read_every_member(project):
     program = build(project, "skeleton", members="def _help(self): ...\n@property\ndef size(self): ...")
     for cls in (program.Red, program.stubs.LaserStub):
         assert [name for name in dir(cls) if not hasattr(cls, name)] == []
+
+
+def test_local_method_is_not_the_default_of_a_dataclass_field(project):
+    program = build(project, "skeleton", members="def _now(self): ...")
+
+    @dataclasses.dataclass
+    class Injected(program.Common):
+        _now: object
+        size: int
+
+    assert Injected(lambda: 5, 1)._now() == 5
+
+
+def test_message_may_refer_to_an_interface_that_only_type_checkers_import(project):
+    source = """
+import dataclasses, typing
+
+if typing.TYPE_CHECKING:
+    from cursors import Cursor
+
+@dataclasses.dataclass
+class Rows:
+    more: rpcfw.Ref["Cursor"] | None = None
+
+@rpcfw.service
+class Database(Protocol):
+    async def query(self) -> Rows: ...
+"""
+    assert "class DatabaseSkeleton(" in project.contract(source)

@@ -7,12 +7,14 @@ safeguards then apply too.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import inspect
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from rpcfw._core.checks.function_bodies import is_empty
 from rpcfw._core.hints import signature_of
+from rpcfw._core.hints.written import annotations_of
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.spec import ServiceSpec
 
@@ -30,6 +32,13 @@ class LocalMethod:
 
     def __get__(self, instance: object, owner: type) -> Any:
         classes = owner.__mro__
+        # A dataclass with a field of this name would take the interface's method for the field's default.
+        if (
+            instance is None
+            and self._name in annotations_of(owner)
+            and member_of(classes, self._name) is None
+        ):
+            return dataclasses.MISSING
         later = classes[classes.index(self._skeleton) + 1 :]
         # A class that delegates with `__getattr__` may get a member of this name from another object.
         delegate = member_of(classes, "__getattr__")
