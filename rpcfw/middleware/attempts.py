@@ -14,7 +14,7 @@ import msgspec
 from rpcfw._core.call import Call, RuledCall
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.endpoint import Endpoint
-from rpcfw._core.failures.details import WAITED
+from rpcfw._core.failures.details import DOWNSTREAM, WAITED
 from rpcfw._core.idempotency_keys import AGE, KEY, MEMORY, REDIRECTS, REPLICATED, SPAN
 from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.metadata import pack_metadata
@@ -214,6 +214,8 @@ class Attempts:
             return False
         if error.origin is not Origin.REMOTE or error.executed is False:
             return False
+        if error.details.get(DOWNSTREAM) is not True and WAITED not in error.details:
+            return False  # the handler itself has requested the delay
         # Only a cluster sets `endpoint`. It returns to a node if it has no untried ones left.
         return bool(error.endpoint) and error.endpoint not in self._failed_over_from
 

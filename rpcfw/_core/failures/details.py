@@ -1,4 +1,4 @@
-"""The error detail that stops `Retry` from repeating a call that found no node."""
+"""The error details that tell `Retry` about a call that found no node."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from typing import Any, Final
 
 WAITED: Final = "waited_s"
 """How long a call has waited for a node. A client does not retry its own error with this detail, whatever the value."""
+DOWNSTREAM: Final = "downstream"
+"""Marks a `retry_after_s` that comes from a handler's client, such as its open breaker, and not from the handler."""
 
 
 def do_not_retry(**details: Any) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from typing import TypeGuard
 from rpcfw._core.codec import MessageError, MessageTooLarge
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.msgpack import is_sent_as_it_is
-from rpcfw._core.failures.details import WAITED
+from rpcfw._core.failures.details import DOWNSTREAM, WAITED
 from rpcfw._core.failures.public import (
     DOWNSTREAM_VIEWS,
     UNDECLARED,
@@ -38,7 +38,7 @@ from rpcfw.errors import REDIRECT_TO, Code, Origin, Redirect, RpcError, ServiceE
 logger = get_logger("rpcfw")
 
 _SCALAR_TYPES = (str, int, float, type(None))
-_RETRY_DETAILS = ("retry_after_s", WAITED, "outcome")
+_RETRY_DETAILS = ("retry_after_s", WAITED, DOWNSTREAM, "outcome")
 """The error details that clients use to decide whether to retry."""
 
 
@@ -121,12 +121,14 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
     """
     # A downstream call was interrupted and may have run, so the outcome of this call is unknown too.
     if is_lost_call(error):
-        answer = RpcError(
-            answer.code, answer.message, {**answer.details, "outcome": "unknown"}, executed=answer.executed
-        )
+        answer = _with_detail(answer, "outcome", "unknown")
     if error.origin is Origin.REMOTE:
         with_view(answer, DOWNSTREAM_VIEWS.get(error.code))
-    if dev or not (error.origin is Origin.CONNECTION or error.names_nodes):
+    if not (error.origin is Origin.CONNECTION or error.names_nodes):
+        return answer
+    if answer.code is Code.UNAVAILABLE and "retry_after_s" in answer.details:
+        answer = _with_detail(answer, DOWNSTREAM, True)
+    if dev:
         return answer
     counting_repeats(logger, path, error).warning(
         "%s: a downstream call failed: %s: %s", path, error.code.name, error.message
@@ -135,6 +137,10 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
     details = {name: value for name, value in answer.details.items() if name in _RETRY_DETAILS}
     hidden = RpcError(error.code, message, details, executed=answer.executed)
     return with_view(hidden, PublicView(f"{path}: a downstream call failed"))
+
+
+def _with_detail(error: RpcError, name: str, value: object) -> RpcError:
+    return RpcError(error.code, error.message, {**error.details, name: value}, executed=error.executed)
 
 
 def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) -> RpcError:
