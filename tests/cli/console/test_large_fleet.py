@@ -92,6 +92,8 @@ async def test_5000_instances_are_shown_as_serving_with_1024_descriptors(tmp_pat
         print(f"sorting, filtering and draining took {time.monotonic() - began:.1f} s")
 
         hosts[0].send_signal(signal.SIGSTOP)  # it keeps its ports, so no other program can take them
+        for count in (4750, 4500, 4250):  # one round of polls can take longer than one timeout
+            await page.until(f"parseInt($('.health').innerText.replace(',', '')) <= {count}")
         await page.shows("3,999 of 5,000 serving", ".health")
         await page.shows("1,000 unreachable", ".health")
         await page.press("Enter", "main nav a:last-child")
