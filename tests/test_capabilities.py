@@ -23,7 +23,8 @@ OF_LIBRARIES = {
     *("_fields", "_make", "_missing_", "_boundary_"),  # named tuples and enums
     *("_json_serializer", "_sa_original_init"),  # SQLAlchemy
     *("_instance", "_filter"),  # OpenTelemetry
-    *("_ssl_protocol", "_transport"),  # asyncio
+    *("_ssl_protocol", "_transport", "_event_loop_policy"),  # asyncio
+    "_nest_patched",  # nest_asyncio
 }
 READERS = {
     ("rpcfw/_core/interface/declare.py", "SERVICE_ATTRIBUTE"),
