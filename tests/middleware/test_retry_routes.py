@@ -227,7 +227,7 @@ def handler_fails(after_s: float = 0.0, executed: bool | None = True, **details:
 async def test_a_downstream_breaker_does_not_stop_failover(
     executed: bool | None, delay_s: float, timeout_s: float
 ) -> None:
-    is_open = handler_fails(executed=executed, retry_after_s=delay_s, downstream=True)
+    is_open = handler_fails(executed=executed, retry_after_s=delay_s, rpcfw_downstream=True)
     fleet = Fleet(a=is_open, b=is_open, c=answers("C"))
     assert await retry()(fleet)(call_of("get", 1, timeout_s=timeout_s)) == "C"
     assert fleet.times[:2] == [0, 0]
@@ -236,9 +236,9 @@ async def test_a_downstream_breaker_does_not_stop_failover(
 @pytest.mark.parametrize(
     ("name", "act", "pinned", "asked"),
     [
-        ("get", handler_fails(retry_after_s=5, downstream=True), None, "abca"),
-        ("get", handler_fails(retry_after_s=5, downstream=True), "a", "a"),
-        ("place", handler_fails(retry_after_s=5, downstream=True), None, "a"),
+        ("get", handler_fails(retry_after_s=5, rpcfw_downstream=True), None, "abca"),
+        ("get", handler_fails(retry_after_s=5, rpcfw_downstream=True), "a", "a"),
+        ("place", handler_fails(retry_after_s=5, rpcfw_downstream=True), None, "a"),
         ("get", handler_fails(retry_after_s=5), None, "a"),
         ("get", handler_fails(2, waited_s=2), None, "ab"),
         ("get", handler_fails(6, waited_s=6), None, "a"),
@@ -267,6 +267,7 @@ async def test_a_short_delay_that_a_handler_requests_is_respected() -> None:
 @virtual_time
 async def test_a_client_without_a_cluster_does_not_fail_over(detail: str) -> None:
     server = each(
-        fails(origin=Origin.REMOTE, executed=True, details={detail: 5, "downstream": True}), answers("A")
+        fails(origin=Origin.REMOTE, executed=True, details={detail: 5, "rpcfw_downstream": True}),
+        answers("A"),
     )
     assert isinstance(await outcome(retry()(server), call_of("get", 1)), RpcError)

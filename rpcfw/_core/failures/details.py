@@ -6,7 +6,7 @@ from typing import Any, Final
 
 WAITED: Final = "waited_s"
 """How long a call has waited for a node. A client does not retry its own error with this detail, whatever the value."""
-DOWNSTREAM: Final = "downstream"
+DOWNSTREAM: Final = "rpcfw_downstream"
 """Marks a `retry_after_s` that comes from a handler's client, such as its open breaker, and not from the handler."""
 
 

@@ -15,6 +15,7 @@ import msgspec
 import rpcfw._protocols.dispatcher  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.codec import MessageError, encode_json, json_encoder
 from rpcfw._core.codec.send.conform import instance_maker
+from rpcfw._core.failures.details import DOWNSTREAM
 from rpcfw._core.failures.public import INTERNAL_ERROR, public_view, with_view
 from rpcfw._core.interface.http_mapping import STATUS_OF, status_of_declared
 from rpcfw._core.method_codec import MethodCodec
@@ -87,6 +88,8 @@ def error_response(
             error = unreadable_exception(codec, error, problem)
     message = error.message if dev else public_message(error)
     details = error.details
+    if DOWNSTREAM in details:  # only rpcfw's own clients use it
+        details = {name: value for name, value in details.items() if name != DOWNSTREAM}
     if error.code is Code.UNKNOWN and not dev:  # the message may name an exception of another server
         message = INTERNAL_ERROR
         details = {}
