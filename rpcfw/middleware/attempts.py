@@ -215,7 +215,7 @@ class Attempts:
         if error.origin is not Origin.REMOTE or error.executed is False:
             return False
         if error.details.get(DOWNSTREAM) is not True and WAITED not in error.details:
-            return False  # the handler itself has requested the delay
+            return False  # a handler has requested the delay
         # Only a cluster sets `endpoint`. It returns to a node if it has no untried ones left.
         return bool(error.endpoint) and error.endpoint not in self._failed_over_from
 

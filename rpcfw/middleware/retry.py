@@ -65,9 +65,9 @@ class Retry:
     streaming call is not retried once its request stream has been read or its first reply item has been delivered.
 
     If the error details contain `retry_after_s`, the next attempt waits at least that long. If this delay exceeds
-    `max_wait_s` or the remaining time, the call fails immediately, unless the delay comes from the server's own
-    backends and the call can fail over. Calls rejected by the client's own size or load limits are retried only if
-    the error has `retry_after_s`.
+    `max_wait_s` or the remaining time, the call fails immediately. It can still fail over if the delay comes from an
+    open circuit breaker or an unreachable backend of the server. Calls rejected by the client's own size or load
+    limits are retried only if the error has `retry_after_s`.
 
     If a call with an idempotency key has an unknown outcome, it is retried only on the original server. If such a call
     has a deadline, it is retried until the deadline, regardless of `attempts`.

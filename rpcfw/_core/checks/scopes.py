@@ -11,7 +11,7 @@ def inside_only_for(middleware: Any, method: object = None) -> Sequence[Any] | N
 
     If you pass a `MethodSpec` that the wrapper does not select, the result is empty. Nested wrappers stay wrapped.
     """
-    # Attributes are tested instead of the class, so that a proxy cannot hide a `Login` inside its `only_for`.
+    # Attributes are tested instead of the class, so that a proxy object cannot hide a `Login` inside its `only_for`.
     if method is None:
         return getattr(middleware, "scoped", None)
     scoped_at = getattr(middleware, "scoped_at", None)

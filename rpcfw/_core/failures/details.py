@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 WAITED: Final = "waited_s"
-"""How long a call has waited for a node. A client does not retry its own error with this detail, whatever the value."""
+"""How long a call has waited for a node. A client that creates an error with this detail does not retry the call."""
 DOWNSTREAM: Final = "rpcfw_downstream"
 """Marks a `retry_after_s` that comes from a handler's client, such as its open breaker, and not from the handler."""
 

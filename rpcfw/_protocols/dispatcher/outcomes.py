@@ -127,6 +127,7 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
     if not (error.origin is Origin.CONNECTION or error.names_nodes):
         return answer
     if answer.code is Code.UNAVAILABLE and "retry_after_s" in answer.details:
+        # The delay concerns this server's backend, so the caller may try another server at once.
         answer = _with_detail(answer, DOWNSTREAM, True)
     if dev:
         return answer

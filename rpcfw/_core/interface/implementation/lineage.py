@@ -38,7 +38,7 @@ class LocalMethod:
             and self._name in annotations_of(owner)
             and member_of(classes, self._name) is None
         ):
-            return dataclasses.MISSING
+            return dataclasses.MISSING  # means that the field has no default
         later = classes[classes.index(self._skeleton) + 1 :]
         # A class that delegates with `__getattr__` may get a member of this name from another object.
         delegate = member_of(classes, "__getattr__")
