@@ -142,9 +142,14 @@ class Run:
     async def _kill(self, name: str, point: str) -> None:
         await self._servers[name].kill()
         doomed = self._server(name, "--kill-at", point, "--after", str(self._rng.randrange(20)))
-        async with running([doomed]):
+        try:
+            # A server resumes unfinished work while it starts, so it can reach the crash point before it is ready.
+            with contextlib.suppress(Died):
+                await doomed.start()
             if await doomed.wait() != -signal.SIGKILL:
                 raise Died(f"{name} ended before it was at {point!r}; it said:\n{doomed.said}")
+        finally:
+            doomed.destroy()
         self.kills += 2
         await self._servers[name].start()
         await self._go_on()
