@@ -53,6 +53,7 @@ from rpcfw._protocols.native.wire.frames import (
 from rpcfw.errors import Code
 from rpcfw.telemetry.calls import CallMetrics
 from tests.fuzz.frames import MEMORY_LIMIT_MB, Caller, Datagrams, Findings, Fuzzer, recorded, watching
+from tests.fuzz.loop import run_repeatably
 from tests.fuzz.mutation import HARMLESS_BITS, Mutator
 from tests.fuzz.services import EXPECTED, ORDER, Orders, Streams, Unary
 from tests.protocols.native.wire.ends import CLIENT, QUIET, SERVER, Ends, serve
@@ -299,7 +300,7 @@ class CoreFuzzer(Fuzzer):
 @functools.cache
 def orders() -> tuple[list[Template], dict[str, Template]]:
     """Requests of all calls of `CALLED`, then the same with metadata; and the reply to each."""
-    return asyncio.run(_record())
+    return run_repeatably(_record())
 
 
 async def _record() -> tuple[list[Template], dict[str, Template]]:
@@ -357,8 +358,8 @@ def fuzz(options: Options) -> CoreFuzzer:
     if not options.leaks:
         gc.freeze()  # rescanning all modules would take a tenth of the run time
     try:
-        with watching(findings), asyncio.Runner() as runner:
-            return runner.run(_fuzz(options, findings))
+        with watching(findings):
+            return run_repeatably(_fuzz(options, findings))
     finally:
         gc.unfreeze()
 

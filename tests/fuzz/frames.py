@@ -37,6 +37,7 @@ from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.datagram import DatagramServer
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.wire.frames import REFUSED
+from tests.fuzz.loop import run_repeatably
 from tests.fuzz.mutation import LARGE_BYTES, Conversation, Mutator
 from tests.fuzz.services import CALLS, EXPECTED, Streams, Unary
 from tests.protocols.native.wire.ends import CLIENT, QUIET, SERVER, Ends, serve
@@ -321,7 +322,7 @@ class Caller:
 @functools.cache
 def recorded() -> Recorded:
     """Return real client-server traffic: per call, on a single connection, and with resets."""
-    return asyncio.run(_record())
+    return run_repeatably(_record())
 
 
 async def _record() -> Recorded:
@@ -387,8 +388,8 @@ def fuzz(frames: int, seed: int) -> Fuzzer:
     """Run the fuzzer on a new event loop."""
     findings = Findings(seed)
     recorded()
-    with watching(findings), asyncio.Runner() as runner:
-        return runner.run(_fuzz(frames, seed, findings))
+    with watching(findings):
+        return run_repeatably(_fuzz(frames, seed, findings))
 
 
 def main() -> int:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import mmap
 import random
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -43,6 +45,20 @@ def test_a_seed_replays_its_mutations() -> None:
     asked, _ = recorded()
     runs = [[Mutator(asked, random.Random(FAULTS_SEED)).conversation() for _ in range(20)] for _ in range(2)]
     assert runs[0] == runs[1]
+
+
+def test_a_seed_replays_its_run_on_a_slower_machine(monkeypatch):
+    def record_and_fuzz():
+        recorded.cache_clear()
+        fuzzer = fuzz(500, SEED)
+        return recorded(), fuzzer.served, fuzzer.refused, fuzzer.rng.getstate()
+
+    expected = record_and_fuzz()
+    with monkeypatch.context() as patch:
+        readings = itertools.count(time.monotonic(), step=0.01)
+        patch.setattr(time, "monotonic", lambda: next(readings))
+        replayed = record_and_fuzz()
+    assert replayed == expected
 
 
 def _raise(*arguments: object, **named: object) -> Any:
