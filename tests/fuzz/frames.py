@@ -62,6 +62,11 @@ TIGHT = dataclasses.replace(
     ),
 )
 """Limits that every conversation runs into."""
+EXPIRED_DATAGRAM = (
+    "fuzz.Unary/note failed: RpcError: DEADLINE_EXCEEDED: "
+    "fuzz.Unary/note: the handler was cancelled because the deadline was exceeded"
+)
+"""The only expected error in the log. A mutation can shorten a timeout, and a datagram has no caller to report to."""
 _MB = 1 << 20
 
 Recorded = tuple[Mapping[str, Conversation], Mapping[str, Conversation]]
@@ -103,13 +108,15 @@ class Findings:
 
 
 class ErrorLog(logging.Handler):
-    """The services raise nothing unexpected, so a logged error is a fault of rpcfw that surfaced in a handler."""
+    """Records logged errors as faults of rpcfw, because the services raise nothing unexpected."""
 
     def __init__(self, findings: Findings) -> None:
         super().__init__(logging.ERROR)
         self.findings = findings
 
     def emit(self, record: logging.LogRecord) -> None:
+        if EXPIRED_DATAGRAM in record.getMessage():
+            return
         error = record.exc_info[1] if record.exc_info else None
         self.findings.add(
             f"logged: {record.getMessage()[:60]}" if error is None else "raised into a handler", error

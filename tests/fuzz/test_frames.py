@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import mmap
 import random
@@ -14,14 +15,28 @@ import pytest
 import rpcfw
 import rpcfw._protocols.native.server.requests as serving
 from rpcfw._core.budget import Budget
+from rpcfw._core.metadata import pack_metadata
+from rpcfw._protocols.native.datagram import DatagramServer
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.server.connection import ServerConnection
 from rpcfw._protocols.native.server.exchange import ServerExchange
+from rpcfw._protocols.native.wire.frames import (
+    END_METADATA,
+    METHOD_NAME,
+    ONEWAY,
+    REQUEST,
+    TICKS_PER_S,
+    frame,
+    with_metadata,
+)
 from rpcfw._protocols.native.wire.handshake import Hello
 from tests.fuzz import frames
-from tests.fuzz.frames import MEMORY_LIMIT_MB, Fuzzer, fuzz, recorded
+from tests.fuzz.frames import MEMORY_LIMIT_MB, Datagrams, ErrorLog, Findings, Fuzzer, fuzz, recorded
 from tests.fuzz.mutation import Mutator
+from tests.fuzz.services import Unary
+from tests.protocols.native.wire.ends import serve
 from tests.seed import SEED
+from tests.support.virtual_time import virtual_time
 
 pytestmark = pytest.mark.usefixtures("small_heap")
 
@@ -59,6 +74,36 @@ def test_a_seed_replays_its_run_on_a_slower_machine(monkeypatch):
         patch.setattr(time, "monotonic", lambda: next(readings))
         replayed = record_and_fuzz()
     assert replayed == expected
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "logged", "is_finding"), [(1, "the deadline was exceeded", False), (3, "planted", True)]
+)
+@virtual_time
+async def test_a_failed_datagram_is_a_finding_unless_it_expired(timeout_s, logged, is_finding, caplog):
+    class FailsLater(Unary):
+        async def note(self, text: str) -> None:
+            await asyncio.sleep(2)
+            raise rpcfw.RpcError(rpcfw.Code.INTERNAL, "planted")
+
+    server = serve(FailsLater())
+    method = server._dispatcher.methods["fuzz.Unary/note"]
+    body = with_metadata(pack_metadata({METHOD_NAME: method.path}), method.codec.encode_arguments(("hello",)))
+    request = frame(REQUEST, END_METADATA | ONEWAY, 0, 0, int(timeout_s * TICKS_PER_S), body)
+    receiver = DatagramServer(server._dispatcher)
+    receiver.connection_made(Datagrams())
+    for port in range(20):  # enough for the server to log a count of the repeats
+        receiver.datagram_received(request, ("fake", port))
+    await server._dispatcher.idle()
+    await server.close()
+
+    errors = [record for record in caplog.records if record.levelname == "ERROR"]
+    assert "more like this" in errors[-1].getMessage()
+    for record in errors:
+        assert logged in record.getMessage()
+        findings = Findings(SEED)
+        ErrorLog(findings).emit(record)
+        assert bool(findings.total) is is_finding
 
 
 def _raise(*arguments: object, **named: object) -> Any:
