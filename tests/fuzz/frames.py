@@ -66,7 +66,7 @@ EXPIRED_DATAGRAM = (
     "fuzz.Unary/note failed: RpcError: DEADLINE_EXCEEDED: "
     "fuzz.Unary/note: the handler was cancelled because the deadline was exceeded"
 )
-"""The only expected error in the log. A mutation can shorten a timeout, and a datagram has no caller to report to."""
+"""A mutation can give a datagram a tiny timeout. The server logs the expiry, because it sends no reply."""
 _MB = 1 << 20
 
 Recorded = tuple[Mapping[str, Conversation], Mapping[str, Conversation]]

@@ -10,7 +10,10 @@ import random
 from tests.support.virtual_time import VirtualLoop
 
 TURN_S = 0.001
-"""The virtual duration of one loop iteration. It lets the short timeouts of mutated requests expire."""
+"""The virtual duration of one loop iteration.
+
+It lets tiny timeouts expire. Keep it below the 5 ms for which a stream batches its items.
+"""
 
 
 class RepeatableLoop(VirtualLoop):
@@ -24,7 +27,7 @@ class RepeatableLoop(VirtualLoop):
         return super().time() + self.turns * TURN_S
 
     def new_rng(self):
-        """Return a generator for rpcfw's jitter and identifiers."""
+        """Return a generator for jitter and identifiers. `rpcfw._core.runtime.rng` calls this method."""
         return random.Random(self._rng.random())
 
 

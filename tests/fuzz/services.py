@@ -145,6 +145,8 @@ class Unary:
 
     @rpcfw.method(oneway=True)
     async def note(self, text: str) -> None:
+        # Wait for two loop iterations, so that the timer of a tiny timeout fires before the handler ends.
+        await asyncio.sleep(0)
         await asyncio.sleep(0)
 
 

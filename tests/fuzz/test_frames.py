@@ -86,6 +86,7 @@ async def test_a_failed_datagram_is_a_finding_unless_it_expired(timeout_s, logge
             await asyncio.sleep(2)
             raise rpcfw.RpcError(rpcfw.Code.INTERNAL, "planted")
 
+    caplog.set_level("ERROR", "rpcfw")  # repeats are not counted at DEBUG
     server = serve(FailsLater())
     method = server._dispatcher.methods["fuzz.Unary/note"]
     body = with_metadata(pack_metadata({METHOD_NAME: method.path}), method.codec.encode_arguments(("hello",)))
@@ -93,7 +94,9 @@ async def test_a_failed_datagram_is_a_finding_unless_it_expired(timeout_s, logge
     receiver = DatagramServer(server._dispatcher)
     receiver.connection_made(Datagrams())
     for port in range(20):  # enough for the server to log a count of the repeats
-        receiver.datagram_received(request, ("fake", port))
+        # The compiled core only runs requests that arrive outside a task.
+        asyncio.get_running_loop().call_soon(receiver.datagram_received, request, ("fake", port))
+    await asyncio.sleep(0.1)
     await server._dispatcher.idle()
     await server.close()
 
