@@ -183,7 +183,7 @@ class CoreFuzzer(Fuzzer):
         """Feed the requested number of frames."""
         await super().run()
         if self._before:
-            self.grown = alive() - self._before
+            self.grown = self._count_alive() - self._before
 
     def leaks(self) -> dict[str, int]:
         """Return the counts that grew with the number of frames."""
@@ -193,7 +193,11 @@ class CoreFuzzer(Fuzzer):
     def _progress(self, started: float) -> None:
         super()._progress(started)
         if self._looks_for_leaks and not self._before and self.findings.frames >= self.frames * SETTLED:
-            self._counted_at, self._before = self.findings.frames, alive()
+            self._counted_at, self._before = self.findings.frames, self._count_alive()
+
+    def _count_alive(self) -> Counter[str]:
+        self._loop.drop_cancelled_timers()  # in a short run, they would look like a leak
+        return alive()
 
     async def _serve(self, frames: list[bytes], mutator: Mutator | None = None) -> None:
         """Fuzz one server connection with batches of requests, then frames of every kind."""

@@ -30,6 +30,11 @@ class RepeatableLoop(VirtualLoop):
         """Return a generator for jitter and identifiers. `rpcfw._core.runtime.rng` calls this method."""
         return random.Random(self._rng.random())
 
+    def drop_cancelled_timers(self):
+        """Free the cancelled timers and their contexts, which asyncio can keep until it has 100 timers."""
+        self._scheduled = sorted(timer for timer in self._scheduled if not timer.cancelled())
+        self._timer_cancelled_count = 0
+
 
 def run_repeatably(coroutine):
     """Run a coroutine on a new `RepeatableLoop`, and return its result."""
