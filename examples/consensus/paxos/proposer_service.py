@@ -57,9 +57,18 @@ class DistinguishedProposer(ProposerService):
         self._room = asyncio.Semaphore(MOST_OPEN)
 
     async def propose(self, value: str) -> int:
-        first = min([self._name, *self._learner.reachable])
-        if first != self._name:
-            return await self._others[first].propose(value)
+        while (first := min([self._name, *self._learner.reachable])) != self._name:
+            try:
+                return await self._others[first].propose(value)
+            except rpcfw.RpcError as error:
+                # If the value may have arrived, sending it to another server could give it a second slot.
+                if error.code is not rpcfw.Code.UNAVAILABLE or error.executed is not False:
+                    raise
+                self._learner.reachable.discard(first)  # the learner may not have noticed the failure yet
+        return await self._propose_here(value)
+
+    async def _propose_here(self, value: str) -> int:
+        """Propose a value for one slot after another until it is chosen, and return that slot."""
         while True:
             await self._room.acquire()
             try:

@@ -16,6 +16,7 @@ from examples.consensus.paxos.acceptor_service import DurableAcceptor
 from examples.consensus.paxos.contract import LearnerService, ProposerService
 from examples.consensus.paxos.files import DiskFolder
 from examples.consensus.paxos.journal import Journal, JournalDamaged
+from examples.consensus.paxos.learner_service import FollowingLearner
 from examples.consensus.paxos.messages import Prepare
 from examples.consensus.paxos.server import main, serving
 from examples.ports import free_url
@@ -91,6 +92,41 @@ def test_another_server_proposes_when_the_distinguished_one_is_gone(leave):
         assert await propose("n3", "coffee") == 2
 
     simulate(scenario)
+
+
+async def presume_reachable(learner, name):
+    """Replace `FollowingLearner.follow` with a learner that has not yet noticed any failure."""
+    learner.reachable.add(name)
+
+
+def test_a_value_that_cannot_be_forwarded_goes_to_the_next_server(monkeypatch):
+    monkeypatch.setattr(FollowingLearner, "follow", presume_reachable)
+
+    async def scenario(simulation: Simulation) -> None:
+        hosts = start(simulation)
+        assert await propose("n3", "tea") == 1
+        await hosts["n1"].stop()
+        await asyncio.sleep(0.1)
+        assert await propose("n3", "coffee") == 2
+
+    simulate(scenario)
+
+
+def test_a_value_that_may_have_arrived_is_not_forwarded_again(monkeypatch, caplog):
+    monkeypatch.setattr(FollowingLearner, "follow", presume_reachable)
+
+    async def scenario(simulation: Simulation) -> None:
+        hosts = start(simulation)
+        assert await propose("n3", "tea") == 1
+        hosts["n1"].crash()
+        proposing = asyncio.create_task(propose("n3", "coffee"))
+        await asyncio.sleep(0.2)
+        hosts["n1"].restart()  # resets the connection on which the value was sent
+        with pytest.raises(rpcfw.RpcError, match="UNAVAILABLE"):
+            await proposing
+
+    simulate(scenario)
+    assert "the connection to tcp://n1:7000 was lost" in caplog.text
 
 
 async def serve_from(disk: Disk, name: str, errors: list[str]) -> None:
