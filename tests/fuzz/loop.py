@@ -31,7 +31,7 @@ class RepeatableLoop(VirtualLoop):
         return random.Random(self._rng.random())
 
     def drop_cancelled_timers(self):
-        """Free the cancelled timers and their contexts, which asyncio can keep until it has 100 timers."""
+        """Free the cancelled timers and their contexts, which asyncio removes lazily."""
         self._scheduled = sorted(timer for timer in self._scheduled if not timer.cancelled())
         self._timer_cancelled_count = 0
 
