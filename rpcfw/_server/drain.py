@@ -102,6 +102,7 @@ class Drain:
             async with asyncio.timeout(ENDING_S):
                 await self._connections.emptied()
                 await asyncio.gather(*(connection.session.wait_closed() for connection in connections))
+                await self._connections.drain_local()
                 await self._dispatcher.idle()
                 await self._background.idle()
                 await self._executors.idle()
