@@ -10,6 +10,7 @@ import functools
 import itertools
 import logging
 import random
+from collections import Counter
 from collections.abc import AsyncIterator
 from statistics import fmean, mode
 
@@ -419,3 +420,17 @@ def test_healthy_servers_are_not_blamed(policy, caller, traffic):
 
     for breaker in (None, BREAKER):
         simulate(functools.partial(assert_no_blame, breaker), seed, traffic)
+
+
+def test_a_server_does_not_attract_long_polls_by_answering_one_first():
+    async def count_polls(cluster):
+        await cluster.start("ShortestResponse")
+
+        async def cancelled_poll(cluster, key):
+            await asyncio.wait_for(cluster.stub.get(key, 60), 10)
+
+        await cluster.send(cancelled_poll, 3)
+        await cluster.send(direct, 1)
+        return Counter(call.servers[0] for call in await cluster.send(cancelled_poll, 9))
+
+    assert simulate(count_polls, seed=0, traffic="concurrent") == {"a": 3, "b": 3, "c": 3}
