@@ -155,10 +155,12 @@ class _Numbers(Walker, Policy):
         unchanged: Rules = {list: (ITEMS, unchanged_numbers(node))}
         (member,) = node.members
         convert_rows = on_first_use(lambda: self._of_rows(member))  # the type may be recursive
+        # The collection has already failed its test, so testing each of a few rows again would rarely pay.
+        convert_one = self.inside(node) if isinstance(node, Positions) else convert
 
         def convert_column(column: Collection[Any]) -> list[Any]:
             if len(column) < _MIN_COLUMN_LENGTH:
-                return list(map(convert, column))
+                return list(map(convert_one, column))
             values = list(column)
             classes = set(map(type, values))
             if isinstance(member, Items | Positions) and all(map(_is_sequence, classes)):
