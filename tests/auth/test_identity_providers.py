@@ -23,6 +23,8 @@ from rpcfw._core.idempotency_keys import KEY
 from rpcfw.auth import JwtTokens, Login, jwks, refreshed
 from rpcfw.middleware import IdempotencyCache
 
+pytestmark = pytest.mark.scenarios
+
 KEYS = {
     "ES256": ec.generate_private_key(ec.SECP256R1()),
     "RS256": rsa.generate_private_key(65537, 2048),

@@ -10,6 +10,8 @@ import pytest
 
 from tests.cli.conftest import Rpcfw, processes
 
+pytestmark = pytest.mark.scenarios
+
 TOKEN = "sesame"
 GUARDED = f"""
 import rpcfw

@@ -17,6 +17,8 @@ from rpcfw._cli.serve.log import FORMAT, LineFormatter
 from rpcfw._core.text.printable import as_cell, as_line, as_text
 from tests.cli.conftest import Done, Rpcfw, Running, processes
 
+pytestmark = pytest.mark.scenarios
+
 FEIGNED = "error: feigned"
 HOSTILE = f"\x1b[31mred [bold]plain[/bold]\x9b2J\x07\b\r\n{FEIGNED} \u202etxt.exe"
 MODULE = f"""

@@ -16,6 +16,8 @@ from rpcfw._cli.scenarios import _Progress
 from rpcfw.testing._scenario import SeedOutcome
 from tests.cli.conftest import Rpcfw, Start
 
+pytestmark = pytest.mark.scenarios
+
 SCENARIOS = """
 import asyncio, os
 

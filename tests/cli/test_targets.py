@@ -15,6 +15,8 @@ from rpcfw.transport import TlsConfig
 from tests.cli.conftest import Rpcfw, Start
 from tests.transport.issue import write_certificate
 
+pytestmark = pytest.mark.scenarios
+
 NOBODY = "tcp://127.0.0.1:1"
 
 

@@ -8,6 +8,8 @@ import rpcfw
 from rpcfw._protocols.protobuf.descriptors import describe
 from rpcfw_codegen import CodegenError, generate_proto, stale, write
 
+pytestmark = pytest.mark.scenarios
+
 TYPES = """
 import dataclasses, enum, typing, msgspec, rpcfw
 

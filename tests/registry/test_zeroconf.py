@@ -29,6 +29,8 @@ from rpcfw.testing._registry.places import Check, Leases, registration
 from tests.registry.servers import Dying
 from tests.seed import seeded_rng
 
+pytestmark = pytest.mark.scenarios
+
 CHECKS = (*registry_contract.REGISTERING, *registry_contract.LEASES)
 
 

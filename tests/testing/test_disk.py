@@ -12,6 +12,8 @@ import pytest
 from rpcfw.testing._disk.disk import Disk
 from rpcfw.testing._disk.inode import SECTOR_BYTES, WRITEBACK_CHANGES
 
+pytestmark = pytest.mark.scenarios
+
 SEEDS = range(200)
 
 

@@ -12,7 +12,10 @@ from pathlib import Path
 import pytest
 
 pytest_plugins = ["pytester"]
-pytestmark = pytest.mark.usefixtures("small_heap")  # each pytest session collects garbage several times
+pytestmark = [
+    pytest.mark.scenarios,
+    pytest.mark.usefixtures("small_heap"),  # each pytest session collects garbage several times
+]
 
 INI = """
 [pytest]

@@ -9,7 +9,10 @@ from tests.registry.servers import owned
 from tests.testing.test_plugin import INI, SERVICE
 
 pytest_plugins = ["pytester"]
-pytestmark = pytest.mark.usefixtures("small_heap")  # each pytest session collects garbage several times
+pytestmark = [
+    pytest.mark.scenarios,
+    pytest.mark.usefixtures("small_heap"),  # each pytest session collects garbage several times
+]
 
 (EXAMPLE,) = [block.text for block in blocks_of(ROOT / "README.md") if block.note == "test_app.py"]
 APP = """

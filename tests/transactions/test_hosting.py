@@ -21,6 +21,8 @@ from rpcfw.testing.memory import in_memory
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 from tests.transactions.shop import App, Declined, Order
 
+pytestmark = pytest.mark.scenarios
+
 
 @rpcfw.service
 class Payments(Protocol):

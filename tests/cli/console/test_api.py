@@ -23,6 +23,8 @@ from tests.cli.console.services import (
     state_where,
 )
 
+pytestmark = pytest.mark.scenarios
+
 UNLOCKED = {"Authorization": f"Bearer {ADMIN}"}
 RULE = {"target": "shop.Stock", "kind": "retries", "key": None, "value": "2"}
 CALL = {"service": "shop.Stock", "method": "echo", "form": {"number": "1"}}

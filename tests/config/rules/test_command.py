@@ -12,6 +12,8 @@ from rpcfw._cli import rule_check
 from rpcfw._cli.main import app
 from tests.config.rules.fleet import Warehouse
 
+pytestmark = pytest.mark.scenarios
+
 
 @pytest.fixture
 def path(tmp_path):

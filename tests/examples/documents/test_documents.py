@@ -23,6 +23,8 @@ from tests.examples.transactions.database_servers import Postgresql
 from tests.registry.servers import owned
 from tests.support.harness import until
 
+pytestmark = pytest.mark.scenarios
+
 
 @pytest.fixture(scope="module")
 def postgresql():
