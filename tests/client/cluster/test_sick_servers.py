@@ -434,3 +434,14 @@ def test_a_server_does_not_attract_long_polls_by_answering_one_first():
         return Counter(call.servers[0] for call in await cluster.send(cancelled_poll, 9))
 
     assert simulate(count_polls, seed=0, traffic="concurrent") == {"a": 3, "b": 3, "c": 3}
+
+
+@pytest.mark.parametrize("sickness", ["hanging", "overloaded"])
+def test_shortest_response_avoids_a_server_that_falls_sick_after_its_first_call(sickness):
+    async def count_harmed_calls(cluster):
+        await cluster.start("ShortestResponse")
+        (first,) = await cluster.send(direct, 1)
+        cluster.backends[first.servers[0]].sickness = sickness
+        return sum(call.is_harmed for call in await cluster.send(cancelling, 30))
+
+    assert simulate(count_harmed_calls, seed=0, traffic="sequential") <= 10  # its fair share
