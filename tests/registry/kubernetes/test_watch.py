@@ -158,11 +158,32 @@ async def test_a_large_event_may_arrive_in_pieces(kube):
     assert len(await kube.next()) == 1000
 
 
-async def test_a_renewed_watch_resumes_from_the_bookmark_with_the_rotated_token(kube, tmp_path, monkeypatch):
+@pytest.fixture
+def tls(tmp_path):
+    """The API server's TLS context. The service account trusts it."""
     authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1").configure_cert(tls)
     authority.cert_pem.write_to_path(tmp_path / "ca.crt")
     (tmp_path / "token").write_text("old\n")
+    return tls
+
+
+@pytest.mark.both_loops
+async def test_a_watch_continues_after_the_server_has_closed_its_tls_connection(kube, tls, caplog):
+    await kube.listen(tls)
+    await kube.watch()
+    await until(lambda: len(kube.requests) == 2)
+    kube.slices = [TWO]
+    last = web.Response()
+    last.force_close()
+    kube.steps.put_nowait(last)
+    assert await kube.next() == ["10.0.0.2:7000"]
+    assert not any(record.exc_info for record in caplog.records)
+
+
+async def test_a_renewed_watch_resumes_from_the_bookmark_with_the_rotated_token(
+    kube, tls, tmp_path, monkeypatch
+):
     (tmp_path / "namespace").write_text("own\n")
     await kube.listen(tls)
     monkeypatch.setattr(api, "_MIN_WATCH_S", 0)
