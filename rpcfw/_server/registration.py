@@ -20,6 +20,7 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import WILDCARD_LABEL
+from rpcfw.registry.remote import keep_running
 from rpcfw.transport.tcp import IPV6_ONLY
 
 logger = get_logger("rpcfw")
@@ -113,7 +114,8 @@ class ServiceRegistration:
                 await self._registry.close()
             raise
         self._server.before_drain(self.leave)
-        self._task = asyncio.get_running_loop().create_task(self._run(), name="rpcfw registration")
+        work = keep_running(self._run, self._on_failure, self._is_fatal)
+        self._task = asyncio.get_running_loop().create_task(work, name="rpcfw registration")
         tried = asyncio.ensure_future(self._tried.wait())
         try:
             await asyncio.wait([tried, self._task], return_when=asyncio.FIRST_COMPLETED)
@@ -186,6 +188,8 @@ class ServiceRegistration:
 
         Registration and deregistration run in the same task, because some registries require this.
         """
+        if self._tried.is_set():  # an unexpected error may have interrupted an update
+            self.registrations = self._make_registrations()
         async with contextlib.AsyncExitStack() as stack:
             await self._wait_for_address()
             for registration in self.registrations:
@@ -200,6 +204,13 @@ class ServiceRegistration:
                 self._wakeup.clear()
                 self._is_registering = True
                 await self._replace(stack)
+
+    def _is_fatal(self, error: BaseException) -> bool:
+        """Return whether an error is a rejection, or has occurred in the first attempt or while leaving."""
+        return isinstance(error, RpcError) or not self._tried.is_set() or self._leaving.is_set()
+
+    def _on_failure(self, problem: str) -> None:
+        self._is_registering = True  # so that `leave` cancels the next attempt
 
     async def _wait_for_address(self) -> None:
         """Wait until a server that only listens on wildcard addresses has an address to register."""

@@ -12,12 +12,12 @@ import asyncio
 import contextlib
 import contextvars
 import errno
+import functools
 import random
-from collections.abc import Callable, Collection, Coroutine, Hashable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable
 from typing import Any, Protocol
 
 from rpcfw._client.client import Client
-from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.stub import with_options
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.naming.address import url_of
@@ -26,9 +26,7 @@ from rpcfw.naming.interface import ACCEPTS_CHANGES, LEASE_S, Granted, NameServic
 from rpcfw.naming.view import Entries, EntryChanges
 from rpcfw.registry.lease_keeper import RENEWALS_PER_LEASE
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import EntryReader, Tasks, store_backoff, wait_until
-
-log = get_logger("rpcfw.registry")
+from rpcfw.registry.remote import EntryReader, Tasks, UnexpectedErrors, store_backoff, wait_until
 
 # Upper bounds for values from a registry: its `retry_after_s`, and other durations (see `_plausible`).
 _MAX_RETRY_HINT_S, _MAX_TIME_S = 5.0, 86_400.0
@@ -120,6 +118,7 @@ class RegistryReplica:
         self._rng = rng
         self._registry_run_id = ""
         self._tasks = Tasks()
+        self._unexpected = UnexpectedErrors()
         self._desired_changed = asyncio.Event()
         self._watches: dict[str, None] = {}  # in the order in which they started
 
@@ -148,7 +147,9 @@ class RegistryReplica:
     def start(self) -> None:
         """Open a session with the registry, and reopen it whenever it ends. Further calls have no effect."""
         if "session" not in self._tasks:
-            self._start("session", self._keep_session(), f"rpcfw session with {self.address}")
+            # Use an empty context, because the task outlives the call that happened to start it.
+            name = f"rpcfw session with {self.address}"
+            self._tasks.start("session", self._keep_session, name, context=contextvars.Context())
 
     def desired_changed(self) -> None:
         """Schedule an update of the registry after this process's registrations or names have changed."""
@@ -193,11 +194,8 @@ class RegistryReplica:
                 # origin CONNECTION and a `retry_after_s`. For them, keep the reason from the last real attempt.
                 was_tried = error.origin is not Origin.CONNECTION or not retry_after_s
                 reason = self.describe(error) if was_tried or not self.problem else self.problem
-            except Exception as error:  # a bug here must not end the registrations of this process
-                log.exception("the session with %s failed", self.address)
-                reason = (
-                    f"unexpected error in the session with {self.address}: {error!r}; please report this bug"
-                )
+            except Exception as error:  # this also ends the session
+                reason = self._unexpected.record(error)
             self._session_ended(reason)
             await asyncio.sleep(max(pause_s * self._rng.uniform(0.5, 1.0), retry_after_s))
             pause_s = _RECONNECT_S
@@ -209,7 +207,7 @@ class RegistryReplica:
             self._observer.registry_restarted(self)
         self.lease_s = _plausible(terms.lease_s, at_least_s=_MIN_LEASE_S, default_s=LEASE_S)
         self.is_up, self.problem = True, ""
-        self._start("lease", self._keep_registered(), f"rpcfw registrations at {self.address}")
+        self._start("lease", self._keep_registered, f"rpcfw registrations at {self.address}", _LEASE_TASK)
         for service in self._watches:
             self._start_watch(service)
         self._observer.status_changed(self)
@@ -228,9 +226,8 @@ class RegistryReplica:
         for service in self._watches:
             self._tasks.stop(("watch", service))
 
-    def _start(self, key: Hashable, work: Coroutine[Any, Any, None], name: str) -> None:
-        # Use an empty context, because the task outlives the call that happened to start it.
-        self._tasks.start(key, work, name, contextvars.Context())
+    def _start(self, key: Hashable, work: Callable[[], Awaitable[None]], name: str, what: str) -> None:
+        self._tasks.start(key, work, name, functools.partial(self._set_fault, what), contextvars.Context())
 
     async def _run_step(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
         """Run one step of a background task. If the step fails, record the error and return False."""
@@ -238,11 +235,8 @@ class RegistryReplica:
             await work()
         except RpcError as error:
             self._set_fault(what, self.describe(error), is_unavailable=error.code is Code.UNAVAILABLE)
-        except Exception as error:  # a bug here must not end the registrations of this process
-            log.exception("%s at %s failed", what, self.address)
-            self._set_fault(
-                what, f"{self.address}: unexpected error ({what}): {error!r}; please report this bug"
-            )
+        except Exception as error:  # a failed renewal must not block the registration that follows it
+            self._set_fault(what, self._unexpected.record(error))
         else:
             return True
         return False
@@ -350,7 +344,8 @@ class RegistryReplica:
     # ------------------------------------------------------------------------------------------------ watches
 
     def _start_watch(self, service: str) -> None:
-        self._start(("watch", service), self._watch(service), f"rpcfw watch of {service} at {self.address}")
+        name = f"rpcfw watch of {service} at {self.address}"
+        self._start(("watch", service), lambda: self._watch(service), name, service)
 
     async def _watch(self, service: str) -> None:
         backoff, reader = store_backoff(self._rng), _SnapshotReader(self.address, service)
@@ -368,7 +363,11 @@ class RegistryReplica:
                     self._observer.snapshot_received(self, service, entries, settled_at, snapshot.is_alone)
 
         while True:
-            await self._run_step(service, read)
+            # Any other error restarts this method, whose new reader requests the complete list.
+            try:
+                await read()
+            except RpcError as error:
+                self._set_fault(service, self.describe(error), is_unavailable=error.code is Code.UNAVAILABLE)
             await asyncio.sleep(backoff.next_s())
 
 

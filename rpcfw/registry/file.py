@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import errno
+import functools
 import hashlib
 import os
 import stat
@@ -26,6 +27,7 @@ from rpcfw.registry.listing_file import MAX_FILE_BYTES, SUFFIXES, ListingFileErr
 from rpcfw.registry.listing_file import read_listing as _parse
 from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import keep_running
 from rpcfw.registry.snapshots import SnapshotHub
 from rpcfw.registry.static import named
 
@@ -137,7 +139,9 @@ class FileRegistry:
 
     def _first_watcher(self, service: str) -> None:
         if self._task is None:
-            self._task = asyncio.create_task(self._follow(), name=f"follow {self._path}")
+            self._last_parsed = None  # the file may have changed since the last watch
+            report = functools.partial(setattr, self, "problem")
+            self._task = asyncio.create_task(keep_running(self._follow, report), name=f"follow {self._path}")
         elif self._listing is not None:
             self._hub.publish(service, self._listing.registrations(service))
 
@@ -148,7 +152,6 @@ class FileRegistry:
             self._task = None
 
     async def _follow(self) -> None:
-        self._last_parsed = None  # the file may have changed since the last watch
         published = None
         while True:
             await self._read_file()

@@ -21,7 +21,15 @@ from typing import Protocol
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import StoreUnavailable, bytes_of, end_all, store_backoff, wait_until
+from rpcfw.registry.remote import (
+    StoreUnavailable,
+    UnexpectedErrors,
+    bytes_of,
+    end_all,
+    keep_running,
+    store_backoff,
+    wait_until,
+)
 
 log = get_logger("rpcfw.registry")
 
@@ -189,7 +197,7 @@ class LeaseKeeper:
         self._changed.set()
         if self._task is None or self._task.done():
             self._renew_at = asyncio.get_running_loop().time() + self._lease_s / RENEWALS_PER_LEASE
-            self._task = asyncio.create_task(self._run(), name="rpcfw registrations")
+            self._task = asyncio.create_task(keep_running(self._run), name="rpcfw registrations")
 
     async def _wait_for_update(self, key: str) -> None:
         """Wait up to `LEAVING_S` seconds until a key is deleted, or has the registration of an earlier block again."""
@@ -211,17 +219,15 @@ class LeaseKeeper:
     # ------------------------------------------------------------------------------------ the task
 
     async def _run(self) -> None:
-        loop = asyncio.get_running_loop()
+        loop, errors = asyncio.get_running_loop(), UnexpectedErrors()
         while self._open_blocks or self._pending:
             self._changed.clear()
             try:
                 await self._reconcile()
             except StoreUnavailable as error:
                 problem = str(error)
-            except Exception as error:  # a bug in a store must not end the registrations of this process
-                problem = f"unexpected error while updating registrations: {error!r}; please report this bug"
-                if problem != self._problem:
-                    log.exception("unexpected error while updating registrations")
+            except Exception as error:  # unlike in `keep_running`, a change can end the backoff below
+                problem = errors.record(error)
             else:
                 self._set_problem("")
                 self._backoff.reset()

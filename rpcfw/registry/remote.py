@@ -10,14 +10,15 @@ import asyncio
 import contextvars
 import random
 import re
+import traceback
 import weakref
-from collections.abc import Callable, Coroutine, Hashable, Iterable
-from typing import Any
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from urllib.parse import SplitResult, parse_qsl, urlsplit
 
 from rpcfw._core.endpoint import without_password
 from rpcfw._core.runtime.backoff import Backoff
-from rpcfw._core.text.logs import get_logger
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger, related_errors
 from rpcfw.registry.registration import Registration, from_network
 
 log = get_logger("rpcfw.registry")
@@ -30,6 +31,9 @@ LONGEST_PAUSE_S = 2.0
 _FIRST_PAUSE_S = 0.05
 _MAX_LOGGED = 1000
 _CANCEL_AGAIN_S = 1.0
+_RECOVERED_S = 60.0
+"""An unexpected error counts as new again after it has not occurred for this long."""
+_UNEXPECTED = "unexpected error in the task"
 _UNSPECIFIED = frozenset({"0.0.0.0", "::"})
 
 
@@ -58,7 +62,7 @@ class Problems:
         """Set a task's error message. Pass an empty string if the task has recovered or finished."""
         before = self.first
         if problem:
-            if task not in self._reported:
+            if task not in self._reported and not problem.startswith(_UNEXPECTED):  # see `UnexpectedErrors`
                 log.warning("%s", problem)
             self._reported[task] = problem
         elif self._reported.pop(task, None) is not None and not self._reported:
@@ -70,6 +74,61 @@ class Problems:
     def first(self) -> str:
         """The oldest unresolved error message, or an empty string if there are no errors."""
         return next(iter(self._reported.values()), "")
+
+
+class UnexpectedErrors:
+    """Logs the unexpected exceptions of a task. One that keeps recurring is only logged the first time."""
+
+    def __init__(self) -> None:
+        self._seen_at: dict[Hashable, float] = {}
+
+    def record(self, error: BaseException) -> str:
+        """Log an exception of the current task with its traceback if it is new, and return a one-line description."""
+        task, now = asyncio.current_task(), asyncio.get_running_loop().time()
+        assert task is not None
+        # Not repr(), which can include a request's headers. Unlike str(), this function never raises an error.
+        summary = traceback.format_exception_only(error)[0].strip()
+        problem = f"{_UNEXPECTED} {task.get_name()!r}: {summary}"
+        lines = frozenset((frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__))
+        key = (lines, *map(type, related_errors(error)))
+        self._seen_at = {each: at for each, at in self._seen_at.items() if now - at < _RECOVERED_S}
+        if key not in self._seen_at:
+            log.error("%s", problem, exc_info=error)
+        self._seen_at[key] = now
+        return problem
+
+
+async def keep_running(
+    work: Callable[[], Awaitable[None]],
+    report: Callable[[str], None] = lambda problem: None,
+    is_fatal: Callable[[BaseException], bool] = lambda error: False,
+) -> None:
+    """Run a background task's work until it returns. After an exception, log it and start again with backoff.
+
+    Args:
+        work: The function to run. It must handle expected errors, such as an outage, itself.
+        report: Called with a description of each exception. `work` must clear that problem when it succeeds.
+        is_fatal: Returns whether to raise an exception instead.
+    """
+    task, loop = asyncio.current_task(), asyncio.get_running_loop()
+    assert task is not None
+    errors, failures = UnexpectedErrors(), 0
+    while True:
+        started_at = loop.time()
+        try:
+            return await work()
+        except (Exception, asyncio.CancelledError) as error:
+            # A library can raise `CancelledError` although this task was not cancelled.
+            if is_fatal(error) or (task.cancelling() and isinstance(error, asyncio.CancelledError)):
+                raise
+            problem = errors.record(error)
+            if task.cancelling():  # an error in cleanup code has replaced the cancellation
+                raise asyncio.CancelledError from error
+        report(problem)
+        if loop.time() - started_at > _RECOVERED_S:
+            failures = 0
+        await asyncio.sleep(store_backoff(new_rng()).delay_s(failures))
+        failures += 1
 
 
 class EntryReader:
@@ -142,13 +201,16 @@ class Tasks:
     def start(
         self,
         key: Hashable,
-        work: Coroutine[Any, Any, None],
+        work: Callable[[], Awaitable[None]],
         name: str,
+        report: Callable[[str], None] = lambda problem: None,
         context: contextvars.Context | None = None,
     ) -> None:
-        """Start a task, and cancel any earlier one with the same key."""
+        """Start a task with `keep_running`, and cancel any earlier one with the same key."""
         self.stop(key)
-        task = self._running[key] = asyncio.create_task(work, name=name, context=context)
+        task = self._running[key] = asyncio.create_task(
+            keep_running(work, report), name=name, context=context
+        )
         self._unfinished.add(task)
         task.add_done_callback(self._unfinished.discard)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import ipaddress
 import random
 import re
@@ -27,6 +28,7 @@ from rpcfw.registry.dns.endpoints import DnsOptions, Finder, Ranked
 from rpcfw.registry.dns.lookup import DnsResolver, Lookup, LookupFailed
 from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import keep_running
 from rpcfw.registry.snapshots import SnapshotHub
 
 log = get_logger("rpcfw.registry")
@@ -169,7 +171,10 @@ class DnsRegistry:
         if followed is None:
             finder = Finder(name, self._port, self._lookup, self._options)
             followed = self._followed[name] = _Followed(finder)
-            followed.task = asyncio.create_task(self._follow(followed), name=f"follow {name} in DNS")
+            work = keep_running(
+                functools.partial(self._follow, followed), functools.partial(self._store_problem, followed)
+            )
+            followed.task = asyncio.create_task(work, name=f"follow {name} in DNS")
         elif followed.endpoints is not None:
             self._publish(service, followed.endpoints)
 
@@ -240,6 +245,9 @@ class DnsRegistry:
     def _set_problem(self, followed: _Followed, problem: str, consequence: str = "") -> None:
         if problem and problem != followed.problem:
             log.warning("%s%s", problem, consequence)
+        self._store_problem(followed, problem)
+
+    def _store_problem(self, followed: _Followed, problem: str) -> None:
         followed.problem = problem
         problems = [other.problem for other in self._followed.values() if other.problem]
         self.problem = problems[0] if problems else ""

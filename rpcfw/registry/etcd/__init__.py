@@ -169,7 +169,9 @@ class EtcdRegistry:
             publish=lambda registrations: self._hub.publish(service, registrations),
         )
         report = functools.partial(self._problems.report, service)
-        self._tasks.start(service, follower.run(report, new_rng()), f"rpcfw watch of {service}")
+        self._tasks.start(
+            service, lambda: follower.run(report, new_rng()), f"rpcfw watch of {service}", report
+        )
 
     def _last_watcher(self, service: str) -> None:
         self._tasks.stop(service)

@@ -17,7 +17,6 @@ from collections.abc import Callable
 
 import msgspec
 
-from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.etcd.errors import EtcdRefusal, fix
 from rpcfw.registry.etcd.gateway import (
     EtcdGateway,
@@ -32,8 +31,6 @@ from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import EntryReader, StoreUnavailable, store_backoff
 from rpcfw.registry.snapshots import MAX_REGISTRATIONS
 from rpcfw.registry.table import RegistrationTable
-
-log = get_logger("rpcfw.registry")
 
 CHECK_S = 10.0
 """Interval in seconds between full reads of a service's keys, which detect a stalled watch."""
@@ -87,7 +84,6 @@ class EtcdFollower:
         self._published_at = -math.inf
         self._publish_at = math.inf
         """When to publish the pending changes, or infinity if there are none."""
-        self._logged_problem = ""
 
     async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
         """Watch the service's keys in etcd until the task is cancelled.
@@ -96,6 +92,7 @@ class EtcdFollower:
         """
         loop = asyncio.get_running_loop()
         backoff = store_backoff(rng)
+        self._needs_full_read = True  # an unexpected error may have interrupted an update
         while True:
             try:
                 if self._needs_full_read:
@@ -116,13 +113,6 @@ class EtcdFollower:
                 if self._publish_at < math.inf:
                     self._publish_all()
                 report(str(error))
-                await asyncio.sleep(backoff.next_s())
-            except Exception as error:  # a bug here must not end the watch
-                problem = f"unexpected error while watching {self._service} in etcd: {error!r}; please report this bug"
-                if problem != self._logged_problem:
-                    self._logged_problem = problem
-                    log.exception("unexpected error while watching %s in etcd", self._service)
-                report(problem)
                 await asyncio.sleep(backoff.next_s())
 
     async def _message(self, stream: WatchStream) -> WatchResponse:

@@ -14,7 +14,7 @@ import functools
 import math
 import os
 import re
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
@@ -158,7 +158,8 @@ class KubernetesRegistry:
         name = self._name_for(service)
         self._pods[service] = PodList(service, self._options, f"{name}.{self._namespace}.svc")
         if name not in self._tasks:
-            self._tasks.start(name, self._follow(name), f"watch {name}")
+            report = functools.partial(self._problems.report, f"watch {name}")
+            self._tasks.start(name, lambda: self._follow(name, report), f"watch {name}", report)
         elif name in self._slices:
             self._publish(name)
 
@@ -174,9 +175,8 @@ class KubernetesRegistry:
             self._problems.report(name, "")
             self._problems.report(f"watch {name}", "")
 
-    async def _follow(self, name: str) -> None:
+    async def _follow(self, name: str, report: Callable[[str], None]) -> None:
         loop, backoff = asyncio.get_running_loop(), store_backoff(new_rng())
-        report = functools.partial(self._problems.report, f"watch {name}")
         while True:
             started, pause_s = loop.time(), 0.0
             try:

@@ -162,7 +162,7 @@ class RedisRegistry:
         if self._hub.closed:
             return
         if _LISTENER in self._tasks:
-            self._tasks.start(_LISTENER, self._listen(new_rng()), "rpcfw changes in redis")
+            self._start_listener(new_rng())
         for follower in self._followers.values():
             follower.failed_over()
         if self._lease_keeper is not None:
@@ -181,10 +181,10 @@ class RedisRegistry:
         )
         report = functools.partial(self._problems.report, service)
         rng = new_rng()
-        self._tasks.start(service, follower.run(report, rng), f"rpcfw watch of {service}")
+        self._tasks.start(service, lambda: follower.run(report, rng), f"rpcfw watch of {service}", report)
         self._follow_sentinels()
         if _LISTENER not in self._tasks:
-            self._tasks.start(_LISTENER, self._listen(rng), "rpcfw changes in redis")
+            self._start_listener(rng)
 
     def _last_watcher(self, service: str) -> None:
         self._followers.pop(service, None)
@@ -194,6 +194,10 @@ class RedisRegistry:
             self._problems.report("receiving changes", "")
         self._hub.forget(service)
         self._problems.report(service, "")
+
+    def _start_listener(self, rng: random.Random) -> None:
+        report = functools.partial(self._problems.report, "receiving changes")
+        self._tasks.start(_LISTENER, lambda: self._listen(rng), "rpcfw changes in redis", report)
 
     async def _listen(self, rng: random.Random) -> None:
         """Listen for change notifications and wake the `RedisFollower` of each changed service.

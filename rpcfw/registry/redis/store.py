@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import random
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from typing import Any, cast
@@ -23,7 +24,7 @@ from rpcfw.registry.redis.client import open_clients
 from rpcfw.registry.redis.errors import forbidden, is_read_only, unavailable
 from rpcfw.registry.redis.scripts import PUT, READ, REMOVE, SERVICES, channel_of, keys_of, services_of
 from rpcfw.registry.registration import MAX_REGISTRATION_BYTES, Registration
-from rpcfw.registry.remote import StoreUnavailable, bytes_of, store_backoff
+from rpcfw.registry.remote import StoreUnavailable, bytes_of, keep_running, store_backoff
 from rpcfw.registry.snapshots import MAX_REGISTRATIONS
 
 MAX_SERVICES = 20_000
@@ -132,7 +133,8 @@ class RedisServer:
         """
         return [
             asyncio.create_task(
-                self._follow(sentinel, failed_over, store_backoff(rng)), name="rpcfw redis sentinel"
+                keep_running(functools.partial(self._follow, sentinel, failed_over, store_backoff(rng))),
+                name="rpcfw redis sentinel",
             )
             for sentinel in self._clients.sentinels
         ]

@@ -12,12 +12,9 @@ import math
 import random
 from collections.abc import Callable
 
-from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.redis.store import RedisServer
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import EntryReader, StoreUnavailable, store_backoff, wait_until
-
-log = get_logger("rpcfw.registry")
 
 READ_S = 10.0
 """The longest time between two reads."""
@@ -60,7 +57,6 @@ class RedisFollower:
         self._recovering_until = -math.inf
         """The end of the grace period that follows an outage or a failover."""
         self._woken = asyncio.Event()
-        self._logged_problem = ""
 
     def wake(self) -> None:
         """Trigger an immediate read of the service's registrations."""
@@ -88,14 +84,6 @@ class RedisFollower:
             except StoreUnavailable as error:
                 self._was_interrupted = True
                 report(str(error))
-                await asyncio.sleep(backoff.next_s())
-                continue
-            except Exception as error:  # a bug here must not end the watch
-                problem = f"unexpected error while watching {self._service} in redis: {error!r}; please report this bug"
-                if problem != self._logged_problem:
-                    self._logged_problem = problem
-                    log.exception("unexpected error while watching %s in redis", self._service)
-                report(problem)
                 await asyncio.sleep(backoff.next_s())
                 continue
             report("")

@@ -30,6 +30,7 @@ from rpcfw.registry.remote import (
     Problems,
     StoreUnavailable,
     end_all,
+    keep_running,
     seconds,
     split_options,
     store_backoff,
@@ -251,8 +252,10 @@ class ZeroconfRegistry:
 
     def _start_queries(self) -> None:
         if self._query_task is None and not self._closed:
+            report = functools.partial(self._problems.report, "finding servers")
             self._query_task = asyncio.create_task(
-                self._query_and_expire(new_rng()), name="rpcfw multicast DNS"
+                keep_running(functools.partial(self._query_and_expire, new_rng()), report),
+                name="rpcfw multicast DNS",
             )
 
     async def _query_and_expire(self, rng: random.Random) -> None:

@@ -198,7 +198,9 @@ class ZooKeeperRegistry:
         publish = functools.partial(self._hub.publish, service)
         report = functools.partial(self._problems.report, service)
         self._followers[service] = follower
-        self._tasks.start(service, follower.run(publish, report, new_rng()), f"rpcfw watch of {service}")
+        self._tasks.start(
+            service, lambda: follower.run(publish, report, new_rng()), f"rpcfw watch of {service}", report
+        )
 
     def _last_watcher(self, service: str) -> None:
         del self._followers[service]

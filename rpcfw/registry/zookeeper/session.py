@@ -31,7 +31,7 @@ from kazoo.exceptions import (
 from kazoo.retry import KazooRetry
 from kazoo.security import CREATOR_ALL_ACL, READ_ACL_UNSAFE
 
-from rpcfw.registry.remote import LONGEST_PAUSE_S, StoreUnavailable
+from rpcfw.registry.remote import LONGEST_PAUSE_S, StoreUnavailable, keep_running
 from rpcfw.registry.zookeeper.layouts import without_query
 from rpcfw.registry.zookeeper.sockets import SocketHandler
 
@@ -173,7 +173,7 @@ class ZooKeeperSession:
             raise StoreUnavailable("the registry is closed")
         if self._task is None:
             self._loop = asyncio.get_running_loop()
-            self._task = asyncio.create_task(self._run(), name="rpcfw ZooKeeper session")
+            self._task = asyncio.create_task(keep_running(self._run), name="rpcfw ZooKeeper session")
         try:
             async with asyncio.timeout(self._ensemble.timeout_s):
                 await self._settled.wait()
@@ -220,8 +220,8 @@ class ZooKeeperSession:
             self._replace.clear()
             client = self._client = self._new_client()
             self._mark_connecting()
-            client.start_async()
             try:
+                client.start_async()
                 await self._replace.wait()
             finally:
                 self._client = None

@@ -63,9 +63,6 @@ class ZooKeeperFollower:
             except StoreUnavailable as error:
                 report(str(error))
                 pause_s = backoff.next_s()
-            except Exception as error:  # a bug here must not end the watch
-                report(f"unexpected error while watching {self._service} in ZooKeeper: {error!r}")
-                pause_s = backoff.next_s()
             else:
                 backoff.reset()
                 report("")
