@@ -6,6 +6,7 @@ import math
 from typing import Any
 
 from rpcfw._core.call import Call
+from rpcfw._core.runtime.clock import TIMER_ERROR_S
 from rpcfw.errors import Code, RpcError
 
 _EARLY = 0.05
@@ -30,5 +31,6 @@ def has_run_out(call: Call, began_at: float, now: float) -> bool:
     Because of network latency, the deadline expires slightly earlier on the client than on the server. The client may
     therefore cancel the call with a RESET frame just before the server's deadline.
     """
+    margin_s = max((call.deadline - began_at) * _EARLY, TIMER_ERROR_S)
     # Without a deadline, the right side is inf - inf, which is NaN, so the result is False.
-    return now >= call.deadline - (call.deadline - began_at) * _EARLY
+    return now >= call.deadline - margin_s

@@ -10,6 +10,7 @@ from typing import Any
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_function, check_number
+from rpcfw._core.runtime.clock import TIMER_ERROR_S
 from rpcfw.errors import RpcError
 from rpcfw.limiter.refusal import refusal
 from rpcfw.limiter.token_bucket import TokenBucket
@@ -72,8 +73,7 @@ class RateLimit:
         async def limited(call: Call) -> Any:
             bucket = shared if key is None else bucket_of(key(call))
             now = asyncio.get_running_loop().time()
-            if not bucket.take(now):
-                wait_s = bucket.wait_s(now)
+            if not bucket.take(now) and (wait_s := _take_early(bucket, now)):
                 raise self._rejection(
                     call,
                     f"exceeded the rate limit of {bucket.rate_per_s:g} calls per second (burst {bucket.burst:g})"
@@ -103,6 +103,19 @@ class RateLimit:
             buckets.popitem(last=False)
         bucket = buckets[key] = TokenBucket(self._all.rate_per_s, self._all.burst)
         return bucket
+
+
+def _take_early(bucket: TokenBucket, now: float) -> float:
+    """Take the next token and return 0 if it is almost due. Otherwise, return how long the caller should sleep.
+
+    A caller's timer can fire early. The next call waits correspondingly longer, so the rate does not change.
+    """
+    wait_s = bucket.wait_s(now)
+    # Lending a whole token would enlarge the burst. At high rates, the caller must therefore sleep a little longer.
+    tolerance_s = min(TIMER_ERROR_S, 0.5 / bucket.rate_per_s)
+    if wait_s <= tolerance_s and bucket.take(now + wait_s):
+        return 0.0
+    return wait_s + (TIMER_ERROR_S - tolerance_s)
 
 
 def _user_key(key: Callable[[Call], Hashable] | None, call: Call) -> Hashable:

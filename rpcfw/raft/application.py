@@ -92,7 +92,7 @@ class Application:
         self.backlog: deque[Entry] = deque()
         self._next_slice: asyncio.Handle | None = None
         loop = asyncio.get_running_loop()
-        # The clock of uvloop stands still during a callback, and a simulation must not depend on real time.
+        # The clock of uvloop only counts whole milliseconds, and a simulation must not depend on real time.
         # Only simulated loops have `new_rng`.
         self.clock = loop.time if hasattr(loop, "new_rng") else time.monotonic
         self._is_service = isinstance(machine, SelfCheckingMachine)

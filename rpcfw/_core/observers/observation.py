@@ -335,7 +335,7 @@ def observed_calls(handler: Handler, observers: Sequence[Observer]) -> Handler:
 def exact_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
     """Return a high-resolution clock for an event loop.
 
-    uvloop's clock only has millisecond resolution, and is updated once per loop iteration.
+    uvloop's clock only has millisecond resolution.
     """
     is_simulated = (
         isinstance(loop, asyncio.BaseEventLoop) and type(loop).time is not asyncio.BaseEventLoop.time

@@ -12,6 +12,7 @@ from typing import Any
 from rpcfw._core.budget import Budget
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.runtime.backoff import Backoff
+from rpcfw._core.runtime.clock import TIMER_ERROR_S
 from rpcfw._core.runtime.peer_timer import peer_timeout
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw._core.snapshot import copy_error
@@ -87,8 +88,8 @@ class Connector:
         """Open a connection, or wait for the attempt already in progress. Raise RpcError if connecting fails."""
         loop = asyncio.get_running_loop()
         if self._attempt is None:
-            if loop.time() < self.retry_at:
-                wait_s = self.retry_at - loop.time()
+            wait_s = self.retry_at - loop.time()
+            if wait_s > TIMER_ERROR_S:  # a caller that has slept for `retry_after_s` may wake up early
                 raise _unavailable(
                     f"{self._last_failure} (next attempt in {wait_s:.1f} s)", {"retry_after_s": wait_s}
                 )
