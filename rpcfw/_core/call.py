@@ -28,6 +28,7 @@ from rpcfw._core.metadata import (
     MetadataPairs,
     add_metadata,
     as_mapping,
+    grouped,
     pack_metadata,
     parts_of,
     repeated,
@@ -561,14 +562,24 @@ def incoming_metadata() -> Metadata:
         metadata = call.metadata
     except RpcError:  # malformed metadata is reported by the code that reads it
         return {}
-    return {name: with_parts(name, value) for name, value in metadata.items()}
+    return with_header_parts(call, metadata)
 
 
-def with_parts(name: str, value: str | bytes) -> str | bytes:
-    """Return a metadata value of the current call in a form that keeps the values of a repeated header separate."""
-    if type(value) is str and ", " in value:
-        value = repeated(metadata_values(name), value)
-    return value
+def with_header_parts(call: Call, metadata: Metadata) -> Metadata:
+    """Return entries of a call's metadata in a form that keeps the values of a repeated header separate."""
+    # Over HTTP and gRPC, the metadata joins repeated text headers, and only the request has the separate values.
+    request = getattr(call.server_context, "exchange", None)
+    joined = {name.encode(): name for name, value in metadata.items() if type(value) is str and ", " in value}
+    if request is None or not joined:
+        return metadata
+    sent = grouped(
+        (joined[key], value.decode(errors="replace"))
+        for key, value in getattr(request, "raw_headers", ())
+        if key in joined
+    )
+    # If an entry was replaced, for example by middleware, its new value wins over the headers.
+    unchanged = {name: parts for name, parts in sent.items() if ", ".join(parts) == metadata[name]}
+    return {**metadata, **{name: repeated(parts) for name, parts in unchanged.items()}}
 
 
 def set_reply_metadata(metadata: Metadata | MetadataPairs) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.call import Call, Handler, background_metadata, serving, with_parts
+from rpcfw._core.call import Call, Handler, background_metadata, serving, with_header_parts
 from rpcfw._core.checks.arguments import check_text
 from rpcfw._core.metadata import NO_METADATA, Metadata, pack_metadata, unpack_metadata
 from rpcfw._core.principal import ON_BEHALF_OF
@@ -96,7 +96,7 @@ def propagating(handler: Handler, names: Collection[str], default: Metadata = NO
         data = b"" if origin is None else origin.metadata_bytes
         # Repeated headers are joined with ", ", so equal bytes can represent different headers. Do not cache those.
         if data != last_incoming or b", " in propagated:
-            propagated = pack_metadata({**default, **_chosen(data, names)})
+            propagated = pack_metadata({**default, **_chosen(origin, names)})
             last_incoming, last_outgoing, merged = data, b"", propagated
         if not propagated:
             return handler(call)
@@ -112,9 +112,12 @@ def propagating(handler: Handler, names: Collection[str], default: Metadata = NO
     return propagate
 
 
-def _chosen(data: bytes, names: Collection[str]) -> Metadata:
+def _chosen(origin: Call | None, names: Collection[str]) -> Metadata:
+    """Return the entries with the given names from the metadata of the incoming call."""
+    if origin is None:
+        return NO_METADATA
     try:
-        metadata = unpack_metadata(data) if data else NO_METADATA
+        metadata = origin.metadata
     except RpcError:  # malformed metadata is reported by the code that reads it
         return NO_METADATA
-    return {name: with_parts(name, value) for name, value in metadata.items() if name in names}
+    return with_header_parts(origin, {name: value for name, value in metadata.items() if name in names})
