@@ -48,6 +48,7 @@ class Copy:
         await self.add(Note(name, text, version, version_seen(rpcfw.current_call())))
         return version
 
+    @rpcfw.method(subscription=True)
     async def changes(self, after: int | None = None) -> AsyncIterator[Note]:
         """Stream all writes after the given version, or only future writes if it is None."""
         after = self.version if after is None else after

@@ -49,7 +49,7 @@ class Documents(Protocol):
         """Store a file under a unique title. A failed upload stores nothing."""
         ...
 
-    @rpcfw.method(raises=[NoSuchDocument])
+    @rpcfw.method(raises=[NoSuchDocument], subscription=False)
     def download(self, document_id: DocumentId) -> AsyncIterator[bytes]:
         """Stream a document's file."""
         ...
@@ -81,6 +81,7 @@ class Embeddings(Protocol):
         """Return a vector of length 1, or zeros if the text has no words."""
         ...
 
+    @rpcfw.method(subscription=False)
     def generate(self, prompt: Prompt, max_tokens: Count = 20) -> AsyncIterator[str]:
         """Continue the prompt, one token at a time."""
         ...

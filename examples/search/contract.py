@@ -116,7 +116,7 @@ class Search(Protocol):
         ...
 
     @rpcfw.idempotent
-    @rpcfw.method(raises=[BadQuery])
+    @rpcfw.method(raises=[BadQuery], subscription=False)
     def find(self, query: str, limit: int = 100) -> AsyncIterator[Hit]:
         """Stream up to `limit` matching lines as they are found, starting with the best file."""
         ...
@@ -125,7 +125,7 @@ class Search(Protocol):
         """Add documents to the index of the server that handles the call. Each is searchable immediately."""
         ...
 
-    @rpcfw.method(raises=[BadQuery])
+    @rpcfw.method(raises=[BadQuery], subscription=True)
     def refine(self, steps: AsyncIterator[Refinement]) -> AsyncIterator[Refined]:
         """Search interactively. Each step changes the query and receives the updated results."""
         ...

@@ -110,7 +110,7 @@ class Catalog(Protocol):
     @mcp.tool
     @http.get("/products/{sku}/prices")
     @requires("customer")
-    @rpcfw.method(idempotent=True, raises=[UnknownProduct])
+    @rpcfw.method(idempotent=True, raises=[UnknownProduct], subscription=True)
     def watch_price(self, sku: str, limit: Limit = 100) -> AsyncIterator[Cents]:
         """Stream the current price of a product, and then each new price, up to `limit` prices in total."""
         ...

@@ -177,7 +177,7 @@ class StoreService(Protocol):
         """Delete a key. Return the new revision, or 0 if the key does not exist."""
         ...
 
-    @rpcfw.method(raises=[ChangesGone])
+    @rpcfw.method(raises=[ChangesGone], subscription=True)
     def watch(self, key: Prefix, is_prefix: bool = False, after: Number | None = None) -> AsyncIterator[News]:
         """Stream the changes to a key or prefix after a revision, or from now. The first message is immediate."""
         ...

@@ -48,7 +48,7 @@ class SharedService(Protocol):
 class ChangesService(Protocol):
     """Changes for other servers (anti-entropy)."""
 
-    @rpcfw.idempotent
+    @rpcfw.method(idempotent=True, subscription=False)
     def beyond(self, known: Numbers) -> AsyncIterator[Change]:
         """Stream the changes that the caller lacks, given its highest known change number per source."""
         ...

@@ -86,6 +86,7 @@ def method(
     raises: Sequence[type[Exception]] = (),
     offload: Offload | None = None,
     name: str | None = None,
+    subscription: bool | None = None,
 ) -> Callable[[F], F]: ...
 def method(  # noqa: PLR0913  # one parameter per option
     function: Any = None,
@@ -97,6 +98,7 @@ def method(  # noqa: PLR0913  # one parameter per option
     raises: Sequence[type[Exception]] = (),
     offload: Offload | None = None,
     name: str | None = None,
+    subscription: bool | None = None,
 ) -> Any:
     """Set options for a remote method. You can omit the parentheses if you pass no options.
 
@@ -110,6 +112,9 @@ def method(  # noqa: PLR0913  # one parameter per option
         raises: The exception classes that the caller receives unchanged. All others are received as `RpcError`.
         offload: Where to run blocking code. By default, a sync method runs in a thread.
         name: The method's name on the wire, if it differs from the Python name.
+        subscription: Whether the returned stream lasts until its caller ends it, unlike a download. If it starts and
+            then times out, only a download counts as a failure of its server. By default, each client infers this from
+            the method's earlier streams.
 
     Example:
         ```python
@@ -117,7 +122,7 @@ def method(  # noqa: PLR0913  # one parameter per option
         async def place(self, sku: str) -> Order: ...
         ```
     """
-    options = MethodOptions(timeout_s, idempotent, oneway, raises, offload, name)
+    options = MethodOptions(timeout_s, idempotent, oneway, raises, offload, name, subscription=subscription)
     if isinstance(function, str):
         raise InterfaceError(
             f"@rpcfw.method({function!r}): options are keyword-only; use name={function!r} instead"

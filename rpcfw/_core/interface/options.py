@@ -25,6 +25,7 @@ class MethodOptions:
     offload: Offload | None = None
     name: str | None = None
     local: bool = False
+    subscription: bool | None = None
 
 
 NO_OPTIONS = MethodOptions()

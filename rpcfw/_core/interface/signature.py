@@ -101,6 +101,7 @@ def read_method(service: str, declared: Declaration) -> MethodSpec:
         doc=inspect.getdoc(declared.function) or "",
         attribute=declared.attribute,
         markers=declared.markers,
+        subscription=options.subscription,
     )
 
 
@@ -259,6 +260,13 @@ def _check_options(declared: Declaration, kind: CallKind, result: Any) -> None:
                 f"timeout_s must be a positive number of at most {MAX_TIMEOUT_S} seconds, got {timeout_s!r}; omit "
                 "it to use the client's default timeout"
             )
+    subscription = declared.options.subscription
+    if subscription is not None and not isinstance(subscription, bool):
+        raise declared.fault(f"subscription must be True or False, got {subscription!r}")
+    if subscription is not None and not kind.streams_out:
+        raise declared.fault(
+            f"only a method that returns a stream can set subscription={subscription}; remove the option"
+        )
     if oneway and kind is not CallKind.UNARY:
         raise declared.fault(
             f"a one-way method must be unary, but this is a {kind.value} method; remove oneway=True"

@@ -98,6 +98,7 @@ class MethodSpec:
             uses no such classes.
         schema: The method's schema. The classes that it refers to are described in `definitions`.
         markers: The markers attached by decorators. On a server, this includes those of the implementation.
+        subscription: Whether the returned stream lasts until its caller ends it, or None if that is not declared.
     """
 
     service: str
@@ -118,6 +119,7 @@ class MethodSpec:
     definitions: Mapping[str, Any] = dataclasses.field(default_factory=dict, repr=False)
     markers: tuple[Marker, ...] = ()
     inherited: Inherited = dataclasses.field(default=Inherited(), repr=False)
+    subscription: bool | None = None
     path: str = dataclasses.field(init=False, repr=False, default="")
 
     def __post_init__(self) -> None:

@@ -354,7 +354,10 @@ def _differing_stub_options(method: MethodSpec, own: MethodOptions, *, is_interf
     names = ["timeout_s", "idempotent", "oneway", "name"]
     if is_interface_base and method.timeout_s:  # an interface may override the timeout of its base class
         names.remove("timeout_s")
-    return [name for name in names if getattr(own, name) not in (None, False, getattr(method, name))]
+    differing = [name for name in names if getattr(own, name) not in (None, False, getattr(method, name))]
+    if own.subscription not in (None, method.subscription):  # False is not the default of this option
+        differing.append("subscription")
+    return differing
 
 
 def _combined_errors(known: Sequence[type[Exception]], added: object) -> tuple[type[Exception], ...] | None:
