@@ -148,8 +148,17 @@ def implied_markers(item: pytest.Item) -> Iterator[str]:
         first = item.config.stash.setdefault(first_seeds, {}).setdefault(item.nodeid.partition("[")[0], seed)
         if callspec.indices["seed"] > 0:  # the index counts all cases of the test, not only its seeds
             yield "slow" if seed == first else "long"
-    if item.path.is_relative_to(BOTH_LOOPS) and "uvloop" in callspec.id.split("-"):
-        yield from UVLOOP_MARKERS.get(callspec.params.get("harness"), ())
+    if "uvloop" in callspec.id.split("-"):
+        yield from uvloop_markers(item, callspec.params.get("harness"))
+
+
+def uvloop_markers(item: pytest.Item, harness: str | None) -> Iterator[str]:
+    """Yield the markers that move a test's uvloop case out of `make test`."""
+    if item.path.is_relative_to(BOTH_LOOPS):
+        yield from UVLOOP_MARKERS.get(harness, ())
+    marker = item.get_closest_marker("both_loops")
+    if marker is not None and "uvloop" in marker.kwargs:
+        yield marker.kwargs["uvloop"]
 
 
 def is_in_sample(item: pytest.Item) -> bool:

@@ -117,6 +117,7 @@ async def test_a_drain_ends_watches_and_does_not_wait_for_them() -> None:
     await harness.close()
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_more_watches_than_the_limit_are_rejected_and_ended_ones_make_room() -> None:
     health = Health(["shop.Orders"])
     watches = [await watching(health, "") for _ in range(MAX_WATCHES)]
@@ -165,6 +166,7 @@ async def test_the_service_list_omits_built_in_services(harness: Harness) -> Non
     assert [service.name for service in await services_of(harness.connect(server))] == ["shop.Orders"]
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 @pytest.mark.parametrize("is_grpc", [False, True])
 async def test_watches_use_no_call_capacity(harness: Harness, is_grpc: bool) -> None:
     middleware = [ConcurrencyLimit(1), Bulkhead(1)]

@@ -32,6 +32,7 @@ class Billing:
     async def charge(self) -> None: ...
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_health_checks_neither_use_nor_exceed_a_rate_limit():
     async with (
         rpcfw.serve(Shop(), middleware=[RateLimit(1e-6)]) as server,
@@ -44,6 +45,7 @@ async def test_health_checks_neither_use_nor_exceed_a_rate_limit():
         assert await client.stub(Health).check() is Status.SERVING
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_health_checks_can_have_their_own_rate_limit():
     async with (
         rpcfw.serve(Shop(), middleware=[only_for(Health, RateLimit(1e-6))]) as server,

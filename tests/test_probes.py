@@ -159,6 +159,7 @@ async def test_each_connection_answers_once_and_is_closed(harness: Harness) -> N
         await writer.wait_closed()
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_connections_over_the_limit_are_rejected_until_one_closes(harness: Harness) -> None:
     server = await harness.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
@@ -175,6 +176,7 @@ async def test_connections_over_the_limit_are_rejected_until_one_closes(harness:
                 writer.close()
 
 
+@pytest.mark.both_loops
 @pytest.mark.slow
 @pytest.mark.parametrize(("sent", "expected"), [(b"", b""), (b"GET /li", b"HTTP/1.1 408 ")])
 async def test_a_silent_connection_is_closed_after_the_timeout(sent: bytes, expected: bytes) -> None:

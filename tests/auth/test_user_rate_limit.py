@@ -16,6 +16,7 @@ class Api:
     async def write(self, user: str) -> None: ...
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 @pytest.mark.parametrize("key", [None, per_method])
 async def test_each_user_has_a_limit(key):
     limit = RateLimit(0.001, per_user=True, key=key, max_keys=3)

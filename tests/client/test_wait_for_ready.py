@@ -190,6 +190,7 @@ async def test_a_pinned_call_waits_for_its_own_node():
         assert raised.value.code is Code.DEADLINE_EXCEEDED
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_the_blocking_client_waits_for_a_tcp_server(caplog):
     url = f"tcp://127.0.0.1:{free_port()}"
     with rpcfw.blocking.connect(url, wait_for_ready=True, timeout_s=30) as client:

@@ -110,6 +110,7 @@ def test_a_call_without_waiters_is_cancelled_without_a_commit():
     assert events == []
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_a_call_whose_connection_is_lost_commits_the_result_for_its_retry():
     events, started, resume = [], asyncio.Event(), asyncio.Event()
 

@@ -247,6 +247,7 @@ async def test_an_error_from_the_source_of_an_upload_does_not_claim_that_nothing
     assert raised.value.executed is None
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_a_rejected_retry_of_a_lost_call_is_an_unknown_outcome():
     errors = [
         rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "lost", {"memory": "a"}, origin=rpcfw.Origin.CONNECTION),
@@ -346,6 +347,7 @@ async def test_an_object_that_a_validator_looks_up_is_compared_by_its_serialized
     assert wallets["a"].spent == 1
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("origin", [rpcfw.Origin.CONNECTION, rpcfw.Origin.REMOTE])
 @pytest.mark.parametrize("status", [400, 500, 503])
@@ -382,6 +384,7 @@ async def test_the_error_for_a_reused_key_mentions_a_generated_default():
             await keyed(shop).buy(item())
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_a_retry_is_replayed_after_a_deploy_that_adds_optional_values():
     old = dataclasses.make_dataclass("Item", [("name", str)])
     new = dataclasses.make_dataclass("Renamed", [("name", str), ("price", Decimal, Decimal(0))])

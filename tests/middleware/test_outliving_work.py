@@ -13,6 +13,8 @@ from rpcfw.limiter import Priority
 from rpcfw.middleware import Failback, Propagate, PropagatePriority
 from tests.protocols.callers import CALLERS
 
+pytestmark = pytest.mark.both_loops(uvloop="scenarios")
+
 CALLER_S = 100
 CLIENT_S = 1000
 METADATA = [("tag", "a"), ("tag", "b, c"), ("private", "x")]

@@ -134,6 +134,7 @@ async def test_another_protocol_serves_the_same_methods_through_the_dispatcher()
     assert not seen.refused
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_invalid_and_over_limit_requests_are_rejected() -> None:
     orders, seen = Orders(), OutcomeLog()
     connection = rpcfw.ConnectionLimits(max_metadata_bytes=100)
@@ -171,6 +172,7 @@ async def test_invalid_and_over_limit_requests_are_rejected() -> None:
     assert [refused.known for refused in seen.refused] == [False, True, True, True, True]
 
 
+@pytest.mark.both_loops
 @pytest.mark.slow
 async def test_a_call_ends_with_its_deadline_and_with_its_client() -> None:
     orders = Orders()

@@ -132,6 +132,7 @@ async def test_an_error_before_the_start_reaches_the_waiter_and_the_reader(schem
         assert [type(error) for error in errors] == [Banned, Banned]
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 @both
 async def test_a_stream_is_retried_before_its_start_but_not_after(scheme):
     async with running(scheme, middleware=[Retry()]) as (feed, stub):
@@ -142,6 +143,7 @@ async def test_a_stream_is_retried_before_its_start_but_not_after(scheme):
         assert feed.attempts == 2
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 @both
 async def test_a_started_stream_is_retried_if_its_start_was_not_awaited(scheme):
     async with running(scheme, middleware=[Retry()]) as (feed, stub):

@@ -121,6 +121,7 @@ async def test_both_sides_release_their_proxies(setup, target, kind, ending):
         await until(lambda: not server.references and not server._references.held)
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_the_first_call_on_a_proxy_times_out_while_its_tunnel_opens():
     async def time_out(proxy):
         asyncio.get_running_loop().call_soon(time.sleep, 0.02)  # noqa: TID251  # blocks the loop
@@ -132,6 +133,7 @@ async def test_the_first_call_on_a_proxy_times_out_while_its_tunnel_opens():
         await until(lambda: not server.references)
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 @pytest.mark.parametrize("failure", ["retry", "source"])
 async def test_a_proxy_is_released_after_an_observed_retry_or_a_failed_upload(failure):
     async def failing():

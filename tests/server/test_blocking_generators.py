@@ -62,6 +62,7 @@ async def test_an_error_follows_the_items_before_it(service):
                 await anext(items)
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 @everywhere
 async def test_an_abandoned_generator_is_closed_and_a_cancelled_waiting_one_never_starts(service, tmp_path):
     log, gate, unused = tmp_path / "log", tmp_path / "gate", tmp_path / "unused"

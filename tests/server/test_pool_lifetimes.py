@@ -94,6 +94,7 @@ async def test_a_thread_that_outlasts_the_shutdown_is_reported(kind, folder, mon
     assert "still running" in caplog.text
 
 
+@pytest.mark.both_loops
 @pytest.mark.slow
 @pytest.mark.parametrize("behind", ["call", "copy"])
 async def test_pool_calls_that_ended_while_waiting_never_start(behind, folder):
@@ -118,6 +119,7 @@ async def test_pool_calls_that_ended_while_waiting_never_start(behind, folder):
     assert not (folder / "unused").exists()
 
 
+@pytest.mark.both_loops
 @pytest.mark.long
 async def test_an_expired_pool_call_does_not_start_while_the_loop_is_blocked(folder):
     def block():

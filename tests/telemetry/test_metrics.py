@@ -176,6 +176,7 @@ async def test_metrics_of_one_registry_count_each_call_once(harness: Harness, me
     assert metrics.value("rpc_server_call_duration_seconds_count") == 1
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 @pytest.mark.usefixtures("small_heap")
 async def test_a_cluster_client_reports_its_nodes_and_its_counters_never_decrease(
     harness: Harness, metrics: Metrics

@@ -80,6 +80,7 @@ class Traced:
         return self.harness.connect(*servers, observers=self.observers, middleware=middleware)
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_a_trace_over_four_hops_with_a_retry_and_a_hedge_is_one_tree(
     virtual_clock: VirtualClock,
 ) -> None:

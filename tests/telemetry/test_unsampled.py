@@ -199,6 +199,7 @@ async def test_unsampled_calls_do_not_run_the_default_propagator(
     assert not caplog.records
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_the_hedges_of_an_unsampled_call_share_its_trace(harness: Harness, spans: Spans) -> None:
     recorder = AttemptRecorder(spans)
     servers = [await harness.serve(recorder) for _ in range(2)]

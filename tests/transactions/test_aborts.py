@@ -94,6 +94,7 @@ async def test_an_interrupted_step_is_named(file, tmp_path):
         assert await reason_of(app, "order") == ("Shop/pay", "DEADLINE_EXCEEDED", "it timed out")
 
 
+@pytest.mark.both_loops
 async def test_a_timeout_is_the_reason_whichever_timer_fires_first(file, tmp_path):
     async with App(file, tmp_path) as app:
         with pytest.raises(tx.Aborted):

@@ -265,6 +265,7 @@ def test_aborted_keeps_the_fields_that_are_in_the_grpc_lock_files_of_users():
     assert [field.name for field in read_shape(tx.Aborted).fields] == ["id", "cause"]
 
 
+@pytest.mark.both_loops
 @pytest.mark.parametrize(
     ("step", "options", "expected"),
     [("charge", {}, 2501), ("charge", {"timeout_s": 500}, 500), ("count", {}, 31)],

@@ -214,6 +214,7 @@ async def test_step_cannot_bypass_the_transaction(file, tmp_path):
         assert app.service.events == []
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_block_times_out(file, tmp_path):
     async with App(file, tmp_path) as app:
         with pytest.raises(tx.Aborted, match=r"longer than 0\.01 s"):

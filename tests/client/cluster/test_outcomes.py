@@ -294,6 +294,7 @@ async def test_a_subscription_does_not_hold_the_probe(protocol, steps):
         assert breaker.state(caller.node.now()) is State.CLOSED
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 @both_protocols
 async def test_a_blocking_client_counts_only_the_failures_of_its_server(protocol):
     def source():

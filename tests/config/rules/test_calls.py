@@ -216,6 +216,7 @@ async def test_rate_limit_keeps_its_tokens_until_its_own_rule_changes():
     assert not store.watchers
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_rate_limit_is_shared_by_all_protocols():
     await (store := Store()).set("rate_limit", {"rate_per_s": 0.001, "burst": 1})
     async with serve(Warehouse("a"), protocols=[Http(), Grpc()], middleware=[TrafficRules(store)]) as server:

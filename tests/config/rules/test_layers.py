@@ -57,6 +57,7 @@ async def test_connect_applies_the_environment_despite_an_invalid_rule_and_an_ou
         assert {await client.stub(Stock).name() for _ in range(20)} == {"b"}
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_a_server_names_its_rate_limit_and_reports_an_unknown_method(caplog):
     limit = {"rate_limit": {"rate_per_s": 0.001}}
     (store := Store()).document = document(limit, **{f"{SERVICE}/tak": limit})

@@ -3,12 +3,14 @@
 import asyncio
 
 import httpx
+import pytest
 
 import rpcfw
 from rpcfw.grpc import Grpc
 from rpcfw.middleware import ConcurrencyLimit
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_a_full_server_is_healthy_and_a_get_reply_stays_private():
     started, release = asyncio.Event(), asyncio.Event()
 

@@ -171,6 +171,7 @@ async def test_repeated_values_are_propagated_unless_middleware_replaces_them(ur
         assert await stub.act() == "[['guest'], ['a', 'b']]"
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 @pytest.mark.parametrize("scheme", ["tcp", "grpc"])
 async def test_an_infinite_timeout_replaces_that_of_the_method(scheme):
     @rpcfw.service

@@ -59,6 +59,7 @@ async def test_a_generic_stub_calls_one_or_several_grpc_servers(count):
             await schema_from(client, "a")
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_the_timeout_of_the_client_applies_to_reflection():
     def hanging(handler):
         return lambda call: asyncio.Event().wait()

@@ -23,6 +23,8 @@ from tests.protocols.http import raw
 from tests.support.harness import limits
 from tests.support.virtual_time import virtual_time
 
+pytestmark = pytest.mark.both_loops(uvloop="scenarios")
+
 JSON = {"content-type": "application/json"}
 
 

@@ -182,6 +182,7 @@ async def test_a_cross_site_form_needs_an_allowed_origin_and_cookies_need_a_name
         assert hidden.status_code == 403
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_users_of_two_issuers_share_neither_limits_nor_outcomes():
     @rpcfw.service
     class Me:

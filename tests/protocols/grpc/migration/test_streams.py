@@ -92,6 +92,7 @@ async def test_the_call_fails_while_the_method_still_waits_for_its_reader_thread
     assert waits == [True]
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 @pytest.mark.parametrize("limit", [1, 3])
 async def test_unary_calls_and_streams_share_the_thread_limit(notes, limit):
     threads = set()
