@@ -1,6 +1,8 @@
 """A chain of services, front -> middle -> backend, with one process for each.
 
-Usage: python -m tests.client.cluster.chain (backend NAME | middle | front MIDDLE_URL)
+Usage: python -m tests.client.cluster.chain (asyncio | uvloop) (backend NAME | middle | front MIDDLE_URL)
+
+`rpcfw run` can serve `Backend`, `Middle` and `DefaultFront`, which need no arguments.
 """
 
 import asyncio
@@ -8,8 +10,9 @@ import sys
 
 import rpcfw
 import rpcfw.blocking
-from rpcfw.breaker import ConsecutiveFailures, Recovery
+from rpcfw.breaker import ConsecutiveFailures, FailureRatio, Recovery
 from rpcfw.router import PreferZone
+from tests.platforms import LOOPS
 
 FAILURES_TO_OPEN = 3
 FOREVER_S = 600.0
@@ -20,7 +23,7 @@ READY = "ready at "
 class Backend:
     """Replies with its name. While its calls hang, its event loop still answers heartbeats."""
 
-    def __init__(self, name):
+    def __init__(self, name="backend"):
         self._name = name
         self._is_hanging = False
         self._hung_calls = 0
@@ -62,6 +65,14 @@ class Middle:
             Backend
         )
 
+    async def connect_with_defaults(self, url: str) -> None:
+        """Create a client for `get_async` whose only option is a breaker, which stays open once it has opened."""
+        recovery = Recovery(open_s=FOREVER_S, max_open_s=FOREVER_S)
+        cluster = rpcfw.ClusterOptions(
+            breaker=lambda: FailureRatio(recovery=recovery), on_event=self._events.append
+        )
+        self._backend = rpcfw.connect(url, cluster=cluster).stub(Backend)
+
     async def get_async(self) -> str:
         return await self._backend.get()
 
@@ -87,6 +98,17 @@ class Front:
         return self._blocking_middle.get_sync()
 
 
+@rpcfw.service("tests.chain.DefaultFront")
+class DefaultFront:
+    """Calls the middle through a client without options."""
+
+    async def connect(self, url: str) -> None:
+        self._middle = rpcfw.connect(url).stub(Middle)
+
+    async def get(self) -> str:
+        return await self._middle.get_async()
+
+
 async def serve(service):
     async with rpcfw.serve(service, listen="tcp://127.0.0.1:0") as server:
         print(f"{READY}{server.endpoint}", flush=True)
@@ -94,5 +116,7 @@ async def serve(service):
 
 
 if __name__ == "__main__":
-    role, *arguments = sys.argv[1:]
-    asyncio.run(serve({"backend": Backend, "middle": Middle, "front": Front}[role](*arguments)))
+    loop_name, role, *arguments = sys.argv[1:]
+    service = {"backend": Backend, "middle": Middle, "front": Front}[role](*arguments)
+    with asyncio.Runner(loop_factory=LOOPS[loop_name]) as runner:
+        runner.run(serve(service))

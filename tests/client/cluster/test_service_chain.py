@@ -5,18 +5,47 @@ On a busy machine any call can time out, so each step repeats its calls until it
 
 import asyncio
 import contextlib
+import re
 
 import pytest
 
 import rpcfw
-from tests.client.cluster.chain import FAILURES_TO_OPEN, FOREVER_S, READY, Backend, Front, Middle
+from tests.client.cluster.chain import (
+    FAILURES_TO_OPEN,
+    FOREVER_S,
+    READY,
+    Backend,
+    DefaultFront,
+    Front,
+    Middle,
+)
 from tests.faults.processes import PATIENCE_S, Server, running
 
+pytestmark = [pytest.mark.slow, pytest.mark.both_loops]
+
 TIMEOUT_S = 1.0
+HANGING_CALLS = 30
+"""`FailureRatio` needs 20 calls. The others are a margin for a busy machine."""
+
+
+async def connect_patiently(stack, url, interface):
+    """Return a stub whose calls outlast the pauses of a busy machine."""
+    patient = rpcfw.ClusterOptions(attempt_s=PATIENCE_S, wait_s=PATIENCE_S, heartbeat_s=PATIENCE_S)
+    client = rpcfw.connect(url, timeout_s=PATIENCE_S, retry=None, cluster=patient)
+    await stack.enter_async_context(client)
+    return client.stub(interface)
+
+
+async def result_of(call):
+    """Return the result of a call, or its error as text."""
+    try:
+        return await call
+    except rpcfw.RpcError as error:
+        return str(error)
 
 
 class Chain:
-    """The front, the middle and two backends: `near`, which can hang, and `far`."""
+    """The front, the middle and two backends: `near`, which can hang, and `far`. All use the test's kind of loop."""
 
     def __init__(self, stack, handler):
         self._stack = stack
@@ -29,20 +58,15 @@ class Chain:
         _, self.front = await self._start(Front, "front", middle_url)
 
     async def _start(self, interface, *arguments):
-        process = Server(["-m", "tests.client.cluster.chain", *arguments], READY)
+        loop_name = type(asyncio.get_running_loop()).__module__.partition(".")[0]
+        process = Server(["-m", "tests.client.cluster.chain", loop_name, *arguments], READY)
         await self._stack.enter_async_context(running([process]))
         url = process.ready_line.removeprefix(READY)
-        patient = rpcfw.ClusterOptions(attempt_s=PATIENCE_S, wait_s=PATIENCE_S, heartbeat_s=PATIENCE_S)
-        client = rpcfw.connect(url, timeout_s=PATIENCE_S, retry=None, cluster=patient)
-        await self._stack.enter_async_context(client)
-        return url, client.stub(interface)
+        return url, await connect_patiently(self._stack, url, interface)
 
     async def call(self, timeout_s):
         """Return the name of the backend that replied, or the error."""
-        try:
-            return await getattr(self.front.with_options(timeout_s=timeout_s), self._handler)()
-        except rpcfw.RpcError as error:
-            return str(error)
+        return await result_of(getattr(self.front.with_options(timeout_s=timeout_s), self._handler)())
 
     async def call_until(self, is_done, timeout_s=TIMEOUT_S):
         """Send batches of calls until `is_done` accepts the results of one."""
@@ -76,7 +100,6 @@ async def chain(request):
         yield chain
 
 
-@pytest.mark.slow
 async def test_a_hanging_backend_opens_the_breaker_but_an_impatient_caller_does_not(chain):
     near = f"{chain.near_url}?zone=near"
     far = f"{chain.far_url}?zone=far"
@@ -93,7 +116,7 @@ async def test_a_hanging_backend_opens_the_breaker_but_an_impatient_caller_does_
     await chain.expect("near", breaker="closed")
     assert await chain.breaker_changes() == []
 
-    # The timeouts are equal, as they are by default, so the inherited deadline always expires first.
+    # The timeouts are equal, as they are by default, so the inherited deadline never expires later.
     for backends, result_while_open in [([near], "UNAVAILABLE"), ([near, far], "far")]:
         await chain.middle.connect(backends, timeout_s=TIMEOUT_S)
         await chain.expect("near", breaker="closed")
@@ -101,3 +124,50 @@ async def test_a_hanging_backend_opens_the_breaker_but_an_impatient_caller_does_
         await chain.expect(result_while_open, breaker="open")
         await chain.near.set_hanging(False)
         await chain.expect("near", breaker="closed")
+
+
+async def start_with_rpcfw_run(stack, service):
+    """Start a service with no option except a free port, and return its URL and a stub."""
+    target = f"{service.__module__}:{service.__name__}"
+    process = Server(["-m", "rpcfw", "run", target, "--listen", "tcp://127.0.0.1:0"], "serving")
+    await stack.enter_async_context(running([process]))
+    url = re.search(r"tcp://127\.0\.0\.1:\d+", process.ready_line)[0]
+    return url, await connect_patiently(stack, url, service)
+
+
+async def test_a_hanging_backend_opens_the_breaker_under_rpcfw_run_with_default_timeouts():
+    """On uvloop, whose clock counts milliseconds, an inherited deadline usually equals the call's own.
+
+    A single round of timeouts must open the breaker. Further rounds would hide that only some of them count.
+    """
+    async with contextlib.AsyncExitStack() as stack:
+        backend_url, backend = await start_with_rpcfw_run(stack, Backend)
+        middle_url, middle = await start_with_rpcfw_run(stack, Middle)
+        front_url, front = await start_with_rpcfw_run(stack, DefaultFront)
+        await middle.connect_with_defaults(backend_url)
+        await front.connect(middle_url)
+        caller = (await stack.enter_async_context(rpcfw.connect(front_url))).stub(DefaultFront)
+        async with asyncio.timeout(PATIENCE_S):
+            while await result_of(caller.get()) != "backend":
+                await asyncio.sleep(0.02)
+
+        await backend.set_hanging(True)
+        calls = []
+        for _ in range(HANGING_CALLS):
+            calls.append(asyncio.create_task(result_of(caller.get())))
+            await asyncio.sleep(
+                0.02
+            )  # in a burst, the calls would wait for each other, and few deadlines would tie
+        results = await asyncio.gather(*calls)
+
+        # The middle has its own timers, which may fire after those of the caller.
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + PATIENCE_S
+        while not (changes := await middle.breaker_changes(backend_url)):
+            assert loop.time() < deadline, f"the breaker is still closed after {results}"
+            await asyncio.sleep(0.02)
+        assert "-> open" in changes[0]
+
+        hung_calls = await backend.hung_calls()
+        assert "UNAVAILABLE" in await result_of(caller.get())
+        assert await backend.hung_calls() == hung_calls
