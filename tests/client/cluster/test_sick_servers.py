@@ -226,6 +226,11 @@ async def from_handler(cluster, key):
     await cluster.in_handler(cluster.timeout_s, cluster.stub.get, key)
 
 
+async def with_equal_timeouts(cluster, key):
+    """Call from a handler whose caller has the same timeout. In virtual time, the two deadlines are exactly equal."""
+    await cluster.in_handler(cluster.timeout_s, cluster.timed_stub.get, key)
+
+
 async def streaming(cluster, key):
     async with rpcfw.aclosing(cluster.timed_stub.subscribe(key)) as items:
         await anext(items)
@@ -315,7 +320,7 @@ def test_every_built_in_balancer_is_covered():
     assert exported == {*BALANCERS, "Balancer"}
 
 
-CALLERS = [direct, cancelling, from_handler, streaming, after_oneway]
+CALLERS = [direct, cancelling, from_handler, with_equal_timeouts, streaming, after_oneway]
 
 
 @pytest.mark.parametrize(
@@ -344,6 +349,15 @@ def test_a_sick_server_is_avoided_until_it_recovers(policy, sickness, caller, tr
     if policy == "PowerOfTwo" or times_out or sickness in ("raising", "backend_down"):
         limits["harmed"] = limits["harmed with a breaker"] = 0.1
     assert_means_within(limits, trial)
+
+
+@pytest.mark.parametrize(
+    ("policy", "defense", "traffic"), combinations(POLICIES, ["ejection", "breaker"], TRAFFIC, quick_every=13)
+)
+def test_ejection_and_a_breaker_each_avoid_a_hanging_server_with_equal_timeouts(policy, defense, traffic):
+    scenario = Scenario(policy, "hanging", with_equal_timeouts, traffic)
+    options = {"breaker": BREAKER, "outlier": None} if defense == "breaker" else {}
+    assert_means_within({"harmed": 0.1}, functools.partial(scenario.run, **options))
 
 
 @pytest.mark.parametrize(
@@ -393,6 +407,9 @@ async def subscribe_until_timeout(cluster, key):
 
 HARMLESS_CALLERS = {
     "early_cancellation": lambda c, key: asyncio.wait_for(c.stub.get(key), WORK_S / 2),
+    "early_cancellation_equal_timeouts": lambda c, key: asyncio.wait_for(
+        with_equal_timeouts(c, key), WORK_S / 2
+    ),
     "short_deadline": lambda c, key: c.in_handler(WORK_S / 2, c.stub.get, key),
     "short_deadline_uncancelled": lambda c, key: c.in_handler(WORK_S / 2, get_despite_cancellation, c, key),
     "short_deadline_slow_method": lambda c, key: c.in_handler(1, c.stub.poll, 2),
