@@ -166,7 +166,7 @@ class Peer:
         """Ping the server if it has gone silent during a call, and return whether a ping has timed out."""
         if not isinstance(self.channel, Channel) or not (connections := self.channel.connections):
             return False
-        heard_at = max(connection.session.heard_at for connection in connections)
+        heard_at = max(_alive_at(connection) for connection in connections)
         awaits_first_heartbeat = not self.up and not self.draining
         has_calls = awaits_first_heartbeat or any(connection.pending for connection in connections)
         needs_ping = self._silence.check(now, heard_at, late_s, has_calls=has_calls)
@@ -315,7 +315,7 @@ class Peer:
                     # Always wait before deciding, however briefly: a process pause is only detected after a wait.
                     at = max(min(next_ping_at, detector.deadline()), now + _SHORTEST_WAIT_S)
                     now = await self._sleep_until(at, connection)
-                    heard_at = silence.heard(session.heard_at)
+                    heard_at = silence.heard(_alive_at(connection))
                     detector.heartbeat(heard_at)
                     # `heard_at` does not allow for a pause that the watch has yet to report.
                     silent_until = min(now, self.watch.due_at)
@@ -451,6 +451,11 @@ def version_in(offered: Mapping[str, tuple[str, object]], service: str) -> str:
     """Return a service's version from the result of `offered_by`, or an empty string if it is not listed."""
     version, _methods = offered.get(service, ("", None))
     return version
+
+
+def _alive_at(connection: PooledConnection) -> float:
+    """Return when the server last sent data, or read data that was queued ahead of a heartbeat."""
+    return max(connection.session.heard_at, connection.session.ping_progress.moved_at)
 
 
 def _wake(future: asyncio.Future[bool], by_timer: bool) -> None:

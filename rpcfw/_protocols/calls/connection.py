@@ -12,6 +12,7 @@ from rpcfw._core.runtime.deadlines import came_late
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw._protocols.calls.attempts import Repeater, next_attempt
 from rpcfw.errors import Code, Origin, RpcError
+from rpcfw.transport.outflow import PingProgress
 
 QUIET_S = 0.01
 """The idle time in seconds after which the client checks that a connection is still open before sending a request.
@@ -26,10 +27,12 @@ class PooledSession(Protocol):
     Attributes:
         peer_load: The load that the server reported in its last heartbeat.
         on_pong: Called when the server has reported its load.
+        ping_progress: Follows a ping that is queued behind other data.
     """
 
     peer_load: dict[str, Any]
     on_pong: Callable[[], None] | None
+    ping_progress: PingProgress
 
     @property
     def closed(self) -> bool:

@@ -27,7 +27,7 @@ from rpcfw._protocols.native.wire.packed import PackedChunks
 from rpcfw._protocols.native.wire.reader import FrameReader, UnexpectedHttp
 from rpcfw.errors import Code, ProtocolError
 from rpcfw.transport import Link, broken, peer_name
-from rpcfw.transport.outflow import Outflow
+from rpcfw.transport.outflow import Outflow, PingProgress
 
 logger = get_logger("rpcfw")
 
@@ -110,6 +110,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         "peer_certificate",
         "peer_load",
         "peer_name",
+        "ping_progress",
         "references",
         "settings",
     )
@@ -157,6 +158,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._outflow: Outflow
         self._reply_blocked_at = math.inf  # since when every check has found a large reply waiting
         self._pinged_at = math.inf  # when the last keepalive ping was sent
+        self.ping_progress = PingProgress()  # only clients use it
         self._may_pause_reading = False
         self._liveness: Liveness | None = None
         self._ping_guard: PingGuard | None = None
@@ -230,6 +232,10 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
         When the response arrives, it updates `heard_at` and `peer_load`, and calls `on_pong`.
         """
+        if self.ping_progress.is_queued:
+            return  # the pings would arrive together, and exceed the server's rate limit
+        if not self._may_pause_reading:
+            self.ping_progress.start(self._outflow, self.writer.backlog)
         self._pings = (self._pings + 1) & 0xFFFF_FFFF
         self.writer.send(PING, 0, 0, 0, self._pings)
 
@@ -440,6 +446,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self.writer.send(PONG, 0, 0, 0, extra, msgpack.packb(load) if load else b"")
 
     def _pong(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
+        self.ping_progress.stop()
         if body:
             try:
                 # The limits only need to exceed the few entries of a real load report.
@@ -466,6 +473,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         liveness, now = self._liveness, self._loop.time()
         assert liveness is not None
         liveness.heard(self.heard_at)
+        liveness.postpone(self.ping_progress.moved_at)
         # A client cannot answer a ping while it is still reading the replies ahead of it.
         if self._may_pause_reading:
             read_at = self._outflow.last_read_at(now)
@@ -497,6 +505,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self.closed = True
         if self._keepalive_timer is not None:
             self._keepalive_timer.cancel()
+        self.ping_progress.stop()
         self._handlers = []
         self._reader.close()
         reason = self._reason or (

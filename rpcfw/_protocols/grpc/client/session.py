@@ -24,6 +24,7 @@ from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.keepalive import Keepalive
 from rpcfw._protocols.grpc.http2.link import Http2Link, ResetCode
+from rpcfw.transport.outflow import Outflow, PingProgress
 
 logger = get_logger("rpcfw")
 
@@ -82,6 +83,8 @@ class ClientSession(Http2Link):
         # ping.
         self.last_written_stream = self.last_stream = self._pinged_stream = 0
         self.must_write = self._may_ping_early = False
+        self.ping_progress = PingProgress()
+        self._outflow: Outflow
         self._events = events
         self._keepalive = keepalive
         self._min_interval_s = keepalive.interval_s or MIN_PING_INTERVAL_S
@@ -120,7 +123,7 @@ class ClientSession(Http2Link):
             # An rpcfw server also gets heartbeats from `beat`, long before keepalive would ping it. A missed heartbeat
             # must not close the connection sooner, so its timeout starts no earlier than `ping_at`.
             earliest_start = ping_at if self.allows_pings else self.read_at
-            next_at = abort_at = max(self._pinged_at, earliest_start) + timeout_s
+            next_at = abort_at = max(self._pinged_at, earliest_start, self.ping_progress.moved_at) + timeout_s
             if now >= abort_at:
                 was_paused = now - due >= _PAUSE_S
                 is_recheck = due > abort_at
@@ -152,6 +155,7 @@ class ClientSession(Http2Link):
         self._pinged_stream = self.last_stream
         # Write the requests first. A ping would overtake them, and a server that has no calls allows no pings.
         self.flush()
+        self.ping_progress.start(self._outflow)
         self.send_ping()
         return True
 
@@ -180,6 +184,10 @@ class ClientSession(Http2Link):
         while not self._is_lost and hasattr(self, "link"):
             await self._gone.next_change()
 
+    def connection_made(self, transport: Any) -> None:
+        self._outflow = Outflow(transport)
+        super().connection_made(transport)
+
     def buffer_updated(self, nbytes: int) -> None:
         if not self._has_settings and bytes(self._buffer[: min(nbytes, 6)]) == b"HTTP/1":
             self.abort("the server only supports HTTP/1; if it is an rpcfw server, start it with --grpc")
@@ -200,6 +208,7 @@ class ClientSession(Http2Link):
 
     def on_ping_ack(self, data: bytes) -> None:
         self._awaits_ping_ack = False
+        self.ping_progress.stop()
         if self.may_ping_at:  # the server counts from the arrival of the ping
             self.may_ping_at = self.read_at + self._min_interval_s
 
@@ -224,4 +233,5 @@ class ClientSession(Http2Link):
     def on_lost(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
+        self.ping_progress.stop()
         self._events.on_lost()

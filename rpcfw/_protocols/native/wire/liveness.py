@@ -57,6 +57,10 @@ class Liveness:
             self.round_trip_s = at - self._pinged_at
             self._pinged_at, self._late_checks = math.inf, 0
 
+    def postpone(self, at: float) -> None:
+        """Start the timeout of an unanswered ping no earlier than `at`, because the ping was still on its way."""
+        self._pinged_at = max(self._pinged_at, at)
+
     def look(self, now: float) -> Verdict:
         """Return whether to ping the peer, treat the connection as lost, or do nothing.
 
