@@ -5,21 +5,21 @@ A declared error is sent as its name and fields, and the caller raises it with i
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgpack
+import msgspec
 
 from rpcfw._core.codec import MessageError
-from rpcfw._core.codec.limits.msgpack import count_msgpack
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._protocols.dispatcher.outcomes import caller_error, unreadable_exception, unsendable
 from rpcfw._protocols.native.wire.frames import pack_error, unpack_error
 from rpcfw.errors import REDIRECT_TO, Code, Origin, Redirect, RpcError, error_info
 
-_DECLARED = "declared"
-_FIELDS = "fields"
-_MAX_CONTAINERS = 10_000
-"""The maximum number of lists and maps in an error's details."""
+
+class _DeclaredReply(msgspec.Struct):
+    """The entries of an error reply that describe a declared error."""
+
+    declared: str = ""
+    fields: bytes = b""
 
 
 def pack_failure(codec: MethodCodec, error: BaseException, *, dev: bool) -> bytes:
@@ -38,8 +38,8 @@ def pack_caller_error(codec: MethodCodec, error: Exception) -> bytes:
         known = {
             "code": int(code),
             "message": f"{name}: {codec.errors[name].text(error)}",
-            _DECLARED: name,
-            _FIELDS: fields,
+            "declared": name,
+            "fields": fields,
         }
         return bytes(msgpack.packb(known))
     except MessageError as problem:
@@ -50,12 +50,6 @@ def pack_caller_error(codec: MethodCodec, error: Exception) -> bytes:
 
 def unpack_failure(codec: MethodCodec, body: bytes | memoryview, *, refused: bool) -> Exception:
     """Decode an error reply into the declared error type or an `RpcError`."""
-    if count_msgpack(bytes(body), _MAX_CONTAINERS).containers > _MAX_CONTAINERS:
-        problem = (
-            f"the message contains more than {_MAX_CONTAINERS:,} lists and maps; send the data as a stream"
-        )
-        message = f"{codec.path}: failed to decode the error reply: {problem}"
-        return RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=not refused)
     name, fields = _declared(body)
     declared = codec.errors.get(name)
     if declared is not None:
@@ -77,8 +71,7 @@ def unpack_failure(codec: MethodCodec, body: bytes | memoryview, *, refused: boo
 
 def _declared(body: bytes | memoryview) -> tuple[str, bytes]:
     try:
-        fields: Any = msgpack.unpackb(body, max_array_len=10_000, max_map_len=10_000)
-        name, packed = fields.get(_DECLARED, ""), fields.get(_FIELDS, b"")
-    except (ValueError, AttributeError, RecursionError, msgpack.UnpackException):
+        reply = msgspec.msgpack.decode(body, type=_DeclaredReply)
+    except (msgspec.DecodeError, ValueError, RecursionError):
         return "", b""
-    return (name, packed) if isinstance(name, str) and isinstance(packed, bytes) else ("", b"")
+    return reply.declared, reply.fields

@@ -11,6 +11,7 @@ import struct
 from typing import Final
 
 import msgpack
+import msgspec
 
 from rpcfw._core.speedups import plain
 from rpcfw.errors import Code, Origin, RpcError
@@ -88,6 +89,9 @@ The header has room for 32 bits, but CPython handles integers of up to 30 bits f
 """
 TICKS_PER_S: Final = 100_000.0
 _U32 = struct.Struct("<I")
+_NIL, _TRUE = msgpack.packb(None), msgpack.packb(True)
+_DETAILS_LIMIT: Final = 10_000
+"""The limit on an error's details: for their lists and maps, for the entries of one map, and for their numeric keys."""
 
 Frame = tuple[int, int, int, int, int, bytes | memoryview]
 """A frame as a tuple: type, flags, method ID, stream ID, extra field and body."""
@@ -169,29 +173,69 @@ def _pack_error(error: RpcError) -> bytes:
     return bytes(msgpack.packb(fields))
 
 
+class _ErrorReply(msgspec.Struct):
+    """The body of an error reply. Its details are checked for completeness, but not decoded."""
+
+    code: Code
+    message: str
+    details: msgspec.Raw = msgspec.Raw(_NIL)
+    executed: msgspec.Raw = msgspec.Raw(_NIL)
+    traceback: str | None = None
+
+
 def unpack_error(body: bytes | memoryview) -> RpcError:
-    """Decode the body of an error reply into an `RpcError`. If the body is malformed, return an INTERNAL error."""
+    """Decode the body of an error reply into an `RpcError`. If the body is malformed, return an INTERNAL error.
+
+    Details that are unsafe to decode are replaced by a note in the message.
+    """
     try:
-        fields = msgpack.unpackb(body, max_array_len=10_000, max_map_len=10_000)
-        code, message, details = Code(fields["code"]), fields["message"], fields.get("details")
-        if not isinstance(message, str) or not isinstance(details, dict | None):
-            raise ValueError("malformed error reply: 'message' must be a string and 'details' must be a map")
-        # An absent `executed` becomes False here, but callers never see that value: `unpack_failure` always replaces it
-        # according to the frame's REFUSED flag.
-        error = RpcError(
-            code, message, details, origin=Origin.REMOTE, executed=fields.get("executed") is True
-        )
-        trace = fields.get("traceback")
-        error.remote_traceback = trace if isinstance(trace, str) else None
-    except (
-        ValueError,
-        TypeError,
-        KeyError,
-        AttributeError,
-        RecursionError,
-        msgpack.UnpackException,
-    ) as problem:
-        return RpcError(
-            Code.INTERNAL, f"failed to decode the peer's error reply: {problem}", origin=Origin.CONNECTION
-        )
+        reply = msgspec.msgpack.decode(bytes(body), type=_ErrorReply)
+    except (msgspec.DecodeError, ValueError, RecursionError) as problem:
+        return _malformed_error(problem)
+    message, details = reply.message, None
+    try:
+        details = _unpack_details(bytes(reply.details))
+    except (ValueError, OverflowError, RecursionError, msgpack.UnpackException) as problem:
+        message += f" (its details cannot be decoded: {problem})"
+    if not isinstance(details, dict | None):
+        return _malformed_error("'details' must be a map")
+    # An absent `executed` becomes False here, but callers never see that value: `unpack_failure` always replaces it
+    # according to the frame's REFUSED flag.
+    executed = bytes(reply.executed) == _TRUE
+    error = RpcError(reply.code, message, details, origin=Origin.REMOTE, executed=executed)
+    error.remote_traceback = reply.traceback
     return error
+
+
+def _unpack_details(data: bytes) -> object:
+    """Decode the details of an error. Raises ValueError if that could take too much memory or time."""
+    containers = numbers = 0
+
+    def counted(container: object) -> object:
+        nonlocal containers
+        containers += 1
+        if containers > _DETAILS_LIMIT:
+            raise ValueError(f"they contain more than {_DETAILS_LIMIT:,} lists and maps")
+        return container
+
+    # Only the hashes of strings are random, so a peer can choose other keys that collide.
+    def to_dict(pairs: list[tuple[object, object]]) -> object:
+        nonlocal numbers
+        for key, _ in pairs:
+            if isinstance(key, int | float):
+                numbers += 1
+            elif not isinstance(key, str | bytes | None):
+                raise ValueError("a key is not a string, a number or None")
+        if numbers > _DETAILS_LIMIT:
+            raise ValueError(f"more than {_DETAILS_LIMIT:,} keys are numbers")
+        return counted(dict(pairs))
+
+    # Lists need no limit, because `_ErrorReply` has verified that all of their items are present.
+    return msgpack.unpackb(
+        data, max_map_len=_DETAILS_LIMIT, strict_map_key=False, object_pairs_hook=to_dict, list_hook=counted
+    )
+
+
+def _malformed_error(problem: object) -> RpcError:
+    message = f"failed to decode the peer's error reply: {problem}"
+    return RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION)

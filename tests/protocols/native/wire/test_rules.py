@@ -558,8 +558,8 @@ async def test_an_error_that_is_a_bomb_is_rejected_without_its_memory() -> None:
     bomb = b"\x83\xa4code\x05\xa7message\xa1x\xa7details\x81\xa1x\xdc\x00\x19" + lists * 25
     host.say(frame(REPLY, END | ERROR, 0, 1, 0, bomb))
     error = await outcome(call)
-    assert error.code is Code.INTERNAL
-    assert "contains more than 10,000 lists and maps" in error.message
+    assert (error.code, error.details) == (Code.NOT_FOUND, {})
+    assert "contain more than 10,000 lists and maps" in error.message
 
 
 async def test_a_reset_from_the_server_ends_the_call_with_its_code_and_reason() -> None:
