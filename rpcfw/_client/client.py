@@ -22,6 +22,7 @@ from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.peer import version_in
+from rpcfw._client.pinned import PinCheck
 from rpcfw._client.replicated import ReplicatedCaller
 from rpcfw._client.rules import ClientView, RuleProvider, subscribe
 from rpcfw._client.url_options import check_static_url, client_endpoint
@@ -44,7 +45,7 @@ from rpcfw._core.observers.observation import attached, check_observers
 from rpcfw._core.observers.observer import Observer
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._protocols.calls.keepalive import OPTIONS, Keepalive
-from rpcfw._protocols.calls.stub import ReplicationAware, make_stub, wrong_loop
+from rpcfw._protocols.calls.stub import PinAware, ReplicationAware, make_stub, wrong_loop
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connector import ClientResources
 from rpcfw._protocols.native.client.options import ConnectionOptions
@@ -61,7 +62,7 @@ S = TypeVar("S")
 DEFAULT_TIMEOUT_S = 10.0
 
 
-class Client(ReplicationAware):
+class Client(ReplicationAware, PinAware):
     """An async client for one or more endpoints, or for the servers listed in a registry.
 
     Create one with `rpcfw.connect`, which documents the arguments, and use it with `async with`. Connections are opened
@@ -125,6 +126,7 @@ class Client(ReplicationAware):
         # Exactly one of these is set: `_sole` for a single endpoint that is called directly, or else `_cluster`.
         self._sole: Channel | DatagramChannel | None = None
         self._cluster: Cluster | None = None
+        self._pins: PinCheck | None = None
         options = options or ConnectionOptions()
         if wait_for_ready:
             options = dataclasses.replace(options, max_backoff_s=min(options.max_backoff_s, MAX_BACKOFF_S))
@@ -134,6 +136,8 @@ class Client(ReplicationAware):
             kind = WaitingChannel if wait_for_ready else SoleChannel
             self._sole = channel_to(found[0], self._transports, self._shared, kind=kind)
             bottom: Handler = self._sole
+            if isinstance(self._sole, Channel) and not found[0].is_grpc:  # only native servers report an ID
+                self._pins = PinCheck(found[0], self._transports, self._shared)
         else:
             self._cluster = Cluster(
                 found,
@@ -307,6 +311,9 @@ class Client(ReplicationAware):
         follows_leader = any(isinstance(router, ToLeader) for router in routers)
         return ReplicatedCaller(self, follows_leader=follows_leader)
 
+    def _with_pin_check(self, handler: Handler) -> Handler:
+        return handler if self._pins is None else self._pins.around(handler)
+
     def attach(self) -> asyncio.AbstractEventLoop:
         """Bind the client to the running event loop on first use, and return that loop.
 
@@ -337,6 +344,8 @@ class Client(ReplicationAware):
         self._closed = True
         if self._sole is not None:
             await self._sole.close()
+        if self._pins is not None:
+            await self._pins.close()
         if self._cluster is not None:
             await self._cluster.close()
         if self._own_registry is not None:

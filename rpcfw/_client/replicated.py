@@ -11,10 +11,11 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.call import Call
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.capabilities import inherits
 from rpcfw._core.idempotency_keys import CHOSEN, KEY, REDIRECTS
 from rpcfw._core.metadata import add_metadata, pack_metadata
-from rpcfw._protocols.calls.stub import Caller
+from rpcfw._protocols.calls.stub import Caller, PinAware
 from rpcfw.middleware.idempotency.keys import IdempotencyKeys
 
 _REDIRECT_METADATA = pack_metadata({REDIRECTS: "1"})
@@ -23,7 +24,7 @@ _REDIRECT_METADATA_PREFIX = b"\x82" + _REDIRECT_METADATA[1:]
 """The same entry after the msgpack header for a map of two entries (0x82). The second entry must be appended."""
 
 
-class ReplicatedCaller:
+class ReplicatedCaller(PinAware):
     """Wraps a client for the stubs of replicated services.
 
     Args:
@@ -45,6 +46,9 @@ class ReplicatedCaller:
     def attach(self) -> AbstractEventLoop:
         """Return the client's event loop."""
         return self._client.attach()
+
+    def _with_pin_check(self, handler: Handler) -> Handler:
+        return self._client._with_pin_check(handler) if inherits(self._client, PinAware) else handler
 
     def handler(self, call: Call, /) -> Awaitable[Any]:
         """Send a call, with an idempotency key unless its method is idempotent."""
