@@ -37,13 +37,12 @@ from rpcfw._protocols.native.datagram import has_transport
 from rpcfw.balancer import Balancer, ConsistentHash, IpHash
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry
+from rpcfw.registry.remote import keep_running
 from rpcfw.router import Subset
 from rpcfw.transport import Transport
 
 logger = get_logger("rpcfw.cluster")
 
-_WATCH_AGAIN_S = 1.0
-"""The delay before restarting a registry watch that raised an exception."""
 _REGISTRY_CHECK_INTERVAL_S = 1.0
 _MAX_IGNORED_ADDRESSES = 1000
 """The maximum number of addresses with an unsupported scheme to log a warning for."""
@@ -276,30 +275,28 @@ class Cluster(RetryableHandler):
         if isinstance(self._source, Sequence):
             pool.update(Registration(service, endpoint, version="") for endpoint in self._source)
         else:
-            loop = asyncio.get_running_loop()
+            loop, registry = asyncio.get_running_loop(), self._source
             self._watch_tasks[service] = loop.create_task(
-                self._watch(self._source, pool), name=f"rpcfw watch {service}", context=contextvars.Context()
+                keep_running(lambda: self._watch(registry, pool)),
+                name=f"rpcfw watch {service}",
+                context=contextvars.Context(),
             )
             if self._registry_check_task is None:
                 self._registry_check_task = loop.create_task(
-                    self._check_registry(self._source), name="rpcfw registry", context=contextvars.Context()
+                    keep_running(lambda: self._check_registry(registry)),
+                    name="rpcfw registry",
+                    context=contextvars.Context(),
                 )
         return pool
 
     async def _watch(self, registry: Registry, pool: Pool) -> None:
-        while True:
-            try:
-                async with contextlib.aclosing(registry.watch(pool.service)) as snapshots:
-                    async for snapshot in snapshots:
-                        self._report_registry_state(registry)
-                        pool.update(frozenset(snapshot))
-                logger.warning(
-                    "the registry stopped sending updates for %s; using the last known nodes", pool.service
-                )
-                return
-            except Exception:
-                logger.exception("failed to watch the registry for %s; retrying", pool.service)
-                await asyncio.sleep(_WATCH_AGAIN_S)
+        async with contextlib.aclosing(registry.watch(pool.service)) as snapshots:
+            async for snapshot in snapshots:
+                self._report_registry_state(registry)
+                pool.update(frozenset(snapshot))
+        logger.warning(
+            "the registry stopped sending updates for %s; using the last known nodes", pool.service
+        )
 
     async def _check_registry(self, registry: Registry) -> None:
         """Periodically check whether the registry is reachable, and refresh node lists that may be outdated.
