@@ -136,7 +136,7 @@ class Client(ReplicationAware, PinAware):
             kind = WaitingChannel if wait_for_ready else SoleChannel
             self._sole = channel_to(found[0], self._transports, self._shared, kind=kind)
             bottom: Handler = self._sole
-            if isinstance(self._sole, Channel) and not found[0].is_grpc:  # only native servers report an ID
+            if isinstance(self._sole, Channel):
                 self._pins = PinCheck(found[0], self._transports, self._shared)
         else:
             self._cluster = Cluster(

@@ -2,11 +2,13 @@
 
 Addresses cannot prove that two servers differ, because of host names, proxies and port mappings. The client therefore
 asks both addresses for their instance IDs. It only sends a handshake and a ping, with its own scheme and TLS options.
+Without an answer, only another port of the same host counts as another server.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 from collections.abc import Mapping
 from typing import Any
@@ -28,7 +30,7 @@ _CACHE_S = 10.0
 
 
 class PinCheck:
-    """Compares the servers at pinned addresses with the one at a client's native endpoint."""
+    """Compares the servers at pinned addresses with the one at a client's endpoint."""
 
     def __init__(
         self, endpoint: Endpoint, transports: Mapping[str, Transport], shared: ClientResources
@@ -43,7 +45,7 @@ class PinCheck:
         return handler if isinstance(handler, _Checked) else _Checked(self, handler)
 
     async def check(self, call: Call) -> None:
-        """Raise `RpcError` if a call is pinned to an address at which another server answers."""
+        """Raise `RpcError` if a call is pinned to the address of another server."""
         address = None if call.route is None else call.route.pinned
         if address is None or address == self._endpoint.address:
             return
@@ -70,17 +72,21 @@ class PinCheck:
             await asyncio.wait(running)
 
     async def _is_another_server(self, address: str) -> bool:
+        own = self._endpoint
         try:
-            pinned = dataclasses.replace(Endpoint.parse(address), labels=self._endpoint.labels)
-            if pinned.scheme != self._endpoint.scheme:
-                return False
-            async with asyncio.timeout(_TIMEOUT_S):
-                peer, instance = await self._identify(pinned)
-                own_peer, own_instance = await self._identify(self._endpoint)
-        except (ValueError, RpcError, OSError):  # the address is invalid or does not answer
+            pinned = dataclasses.replace(Endpoint.parse(address), labels=own.labels)
+        except ValueError:
             return False
-        # The workers of one server have different instance IDs, but share a socket address.
-        return instance != own_instance and peer != own_peer
+        if pinned.scheme != own.scheme:
+            return False
+        if not own.is_grpc:  # only native servers report an ID
+            with contextlib.suppress(RpcError, OSError):  # an address does not answer
+                async with asyncio.timeout(_TIMEOUT_S):
+                    peer, instance = await self._identify(pinned)
+                    own_peer, own_instance = await self._identify(own)
+                # The workers of one server have different instance IDs, but share a socket address.
+                return instance != own_instance and peer != own_peer
+        return pinned.host == own.host and pinned.port != own.port
 
     async def _identify(self, endpoint: Endpoint) -> tuple[object, object]:
         """Return the socket address and the instance ID of the server at an endpoint."""

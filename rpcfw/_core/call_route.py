@@ -37,7 +37,7 @@ class CallRoute:
     Attributes:
         tried: The addresses of the nodes that were tried, in order. The next attempt prefers other nodes.
         pinned: The address of the only node that may handle the call, or None. A client with one endpoint fails the
-            call if another server answers at this address.
+            call if this is the address of another server.
         every: Whether to broadcast the call to all nodes. If so, the result is a list of (address, outcome) pairs.
         moved: Whether the call failed over from an unresponsive node to another one.
         redirects: The number of times the call was redirected. `pinned` holds the last redirect target.

@@ -6,9 +6,11 @@ from collections.abc import AsyncIterator
 import pytest
 
 import rpcfw
+from examples.ports import free_port
 from rpcfw import CallRoute, Code, Endpoint, RpcError
 from rpcfw._client.replicated import ReplicatedCaller
 from rpcfw._protocols.calls.stub import make_stub
+from rpcfw.grpc import Grpc
 from tests.support.harness import Harness
 from tests.support.virtual_time import virtual_time
 
@@ -53,6 +55,16 @@ async def test_a_call_that_is_pinned_to_another_server_runs_nowhere(harness, opt
         assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, False)
     assert await pin(pinned, own.endpoint).reboot() == 201
     assert await rpcfw.with_options(pinned, route=CallRoute()).reboot() == 202
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "grpc"])
+async def test_another_port_that_reports_no_id_is_another_server(harness, scheme):
+    own = await harness.serve(Machine(), protocols=[Grpc(reflection=False)])
+    url = f"{scheme}://127.0.0.1:{own.endpoint.port}"
+    async with rpcfw.connect(url) as client:
+        assert await pin(client.stub(Machine), url.replace("127.0.0.1", "localhost")).reboot()
+        with pytest.raises(RpcError, match="pinned to"):
+            await pin(client.stub(Machine), f"{scheme}://127.0.0.1:{free_port()}").reboot()
 
 
 async def test_the_stub_of_a_replicated_service_is_checked(harness):
