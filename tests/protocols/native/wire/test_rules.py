@@ -224,6 +224,7 @@ async def test_the_memory_of_a_large_request_is_given_back_when_it_does_not_fit(
     await raw_client.leave()
 
 
+@pytest.mark.both_loops(uvloop="scenarios")
 async def test_a_deadline_cancels_the_handler_and_a_reset_silences_it() -> None:
     raw_client = RawClient()
     raw_client.say(request(WAIT, 1, b"\x80", END, 1), request(WAIT, 2, b"\x80"))
