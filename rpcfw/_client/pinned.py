@@ -1,6 +1,6 @@
 """Rejects the calls that are pinned to another server, in a client with a single endpoint.
 
-Addresses cannot prove that two servers differ, because of host names, proxies and port mappings. The client therefore
+One server can have several addresses, because of host names, proxies and port mappings. The client therefore
 asks both addresses for their instance IDs. It only sends a handshake and a ping, with its own scheme and TLS options.
 Without an answer, only another port of the same host counts as another server.
 """
@@ -59,7 +59,7 @@ class PinCheck:
             await asyncio.wait([comparison], timeout=min(_TIMEOUT_S, call.remaining_s(loop) / 2))
         if comparison.done() and not comparison.cancelled() and comparison.result():
             message = (
-                f"the call is pinned to {address}, which is not this client's server {self._endpoint.address}; "
+                f"the call is pinned to {address}, which is not this client's address {self._endpoint.address}; "
                 "pass both addresses to connect()"
             )
             error = RpcError(Code.UNAVAILABLE, message, executed=False)

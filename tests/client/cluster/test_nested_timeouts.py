@@ -130,6 +130,17 @@ async def test_short_timeouts_that_expire_together_count_once_for_each_node():
         assert any(event.kind is rpcfw.EventKind.EJECTED for event in events)
 
 
+@virtual_time
+async def test_short_timeouts_of_separate_requests_all_count():
+    async with backends() as client:
+        requests = []
+        for _ in range(4):
+            requests.append(asyncio.create_task(in_handler(lambda: client.stub(Backend).get(FOREVER_S), 1)))
+            await asyncio.sleep(0.002)
+        await asyncio.gather(*requests)
+        assert failures(client) == [4]
+
+
 @both_protocols
 @pytest.mark.parametrize(
     ("method", "has_completed", "expected"),
