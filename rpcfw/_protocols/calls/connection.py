@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from typing import Any, Protocol
 
 from rpcfw._core.call import Call, Recover
@@ -83,6 +84,7 @@ class PooledConnection:
     next_stream: int
     session: PooledSession
     _opened: asyncio.Future[None]
+    _exit_hook: AsyncGenerator[None, None] | None = None
 
     async def call(
         self,
@@ -189,6 +191,39 @@ class PooledConnection:
     def drain(self) -> None:
         """Stop accepting calls, and close the connection after the last call has finished."""
         raise NotImplementedError
+
+    async def deliver(self) -> bool:
+        """Wait until the server has read the one-way calls that were sent.
+
+        If the server stops reading, log a warning and return False. Return at once if the connection is closed.
+        """
+        return True
+
+    def _deliver_at_exit(self) -> None:
+        """Make `asyncio.run` await `deliver` at its end. Call `_cancel_exit_hook` once the connection is closed."""
+        # A loop has no exit hooks, but it closes unfinished async generators. Unlike a task, these stay invisible.
+        is_simulated = hasattr(asyncio.get_running_loop(), "start_task")
+        if self._exit_hook is None and not is_simulated and not self.session.closed:
+            self._exit_hook = self._wait_for_exit()
+            _run_now(self._exit_hook.asend(None))
+
+    def _cancel_exit_hook(self) -> None:
+        if self._exit_hook is not None:
+            _run_now(self._exit_hook.aclose())
+
+    async def _wait_for_exit(self) -> AsyncGenerator[None, None]:
+        try:
+            yield
+        finally:
+            self._exit_hook = None
+            if not self.session.closed:
+                await self.deliver()
+
+
+def _run_now(step: Coroutine[Any, Any, None]) -> None:
+    """Run a step of an async generator that does not wait."""
+    with contextlib.suppress(StopIteration):
+        step.send(None)
 
 
 def not_connected(reason: str) -> RpcError:
