@@ -5,10 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
+import math
 from typing import Protocol
 
 from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._core.text.logs import get_logger
+from rpcfw.transport import descriptor_limit
 
+logger = get_logger("rpcfw")
+
+_WARNING_INTERVAL_S = 60.0
 _CHECK_INTERVAL_S = 0.25
 _BUSY_CHECK_INTERVAL_S = 1.0
 _FEW_CONNECTIONS = 256
@@ -47,6 +53,7 @@ class ConnectionSet:
         self._timer: asyncio.TimerHandle | None = None
         self.closed = self._is_check_skipped = False
         self.draining = False
+        self._warned_at = -math.inf
 
     def __len__(self) -> int:
         return len(self._open)
@@ -66,6 +73,13 @@ class ConnectionSet:
         if self.draining:
             connection.shut_down()
         return True
+
+    def log_rejection(self, problem: str) -> None:
+        """Log why the server rejects a connection of any protocol, at most once a minute."""
+        now = asyncio.get_running_loop().time()
+        if now - self._warned_at >= _WARNING_INTERVAL_S:
+            self._warned_at = now
+            logger.warning("rejecting new connections: the server %s", problem)
 
     def discard(self, connection: TrackedConnection) -> None:
         """Stop tracking a connection."""
@@ -118,3 +132,10 @@ class ConnectionSet:
             return
         for connection in list(self._open):
             connection.check_timeouts(now)
+
+
+def rejection_reason(max_connections: int, *, lacks_files: bool = False) -> str:
+    """Return the argument for `ConnectionSet.log_rejection`."""
+    if lacks_files:
+        return f"is running out of file descriptors (limit: {descriptor_limit():,})"
+    return f"has reached its limit of {max_connections:,} connections"

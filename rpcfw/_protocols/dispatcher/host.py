@@ -11,7 +11,7 @@ from typing import Any, Protocol, Self
 
 from rpcfw._core.endpoint import ALPN, Endpoint
 from rpcfw._core.interface import ServiceSpec
-from rpcfw._protocols.dispatcher.connection_set import ConnectionSet
+from rpcfw._protocols.dispatcher.connection_set import ConnectionSet, rejection_reason
 from rpcfw._protocols.dispatcher.dispatcher import Dispatcher
 from rpcfw.health import MAX_WATCHES, Health
 from rpcfw.transport import Transport, is_among_last
@@ -210,11 +210,11 @@ class ProtocolDetector(asyncio.BufferedProtocol):
         sock = transport.get_extra_info("socket")
         connections_over_limit = -self._host.free_connections  # not counting this one
         is_full = connections_over_limit >= OVERFLOW_CONNECTIONS
-        if (
-            not self._host.connections.add(self)
-            or is_full
-            or (sock is not None and is_among_last(sock.fileno()))  # few file descriptors are left
-        ):
+        if not self._host.connections.add(self):
+            self.close()
+        elif is_full or (sock is not None and is_among_last(sock.fileno())):  # few file descriptors are left
+            reason = rejection_reason(self._host.limits.max_connections, lacks_files=not is_full)
+            self._host.connections.log_rejection(reason)
             self.close()
 
     def get_buffer(self, sizehint: int) -> Any:

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.logs import get_logger
-from rpcfw._protocols.dispatcher.connection_set import ConnectionSet
+from rpcfw._protocols.dispatcher.connection_set import ConnectionSet, rejection_reason
 from rpcfw._protocols.dispatcher.host import OVERFLOW_CONNECTIONS, TimeLimits
 from rpcfw._protocols.http.errors import HttpError, fail_request, send_error
 from rpcfw._protocols.http.exchange import Application, Exchange, Headers
@@ -70,6 +70,12 @@ class HttpSettings:
     free_connections: Callable[[], int]
     is_loopback: bool = False
     keep_alive: bool = True
+
+    def log_rejection(self, *, lacks_files: bool = False) -> None:
+        """Log a rejected connection, except on a port for probes or metrics, which has its own limit."""
+        if self.keep_alive:
+            reason = rejection_reason(self.limits.max_connections, lacks_files=lacks_files)
+            self.connections.log_rejection(reason)
 
 
 class Http1Exchange(Exchange):
@@ -277,13 +283,13 @@ class Http1Connection(asyncio.BufferedProtocol):
         # The last file descriptors are reserved. Only listeners without keep-alive, which serve health probes and
         # metrics, may use them.
         lacks_files = settings.keep_alive and sock is not None and is_among_last(sock.fileno())
-        if (
-            not settings.connections.add(self)
-            or lacks_files
-            or settings.free_connections() < -OVERFLOW_CONNECTIONS
-        ):
+        if not settings.connections.add(self):
+            self.abort()
+        elif lacks_files or settings.free_connections() < -OVERFLOW_CONNECTIONS:
+            settings.log_rejection(lacks_files=lacks_files)
             self.abort()
         elif settings.free_connections() < 0:
+            settings.log_rejection()
             # Up to `OVERFLOW_CONNECTIONS` above the limit, a client still gets a response.
             self._reject(HttpError(503, "the server has too many open connections; try again later"))
 

@@ -302,7 +302,10 @@ class Http2Connection(Http2Link):
         self.peer = peer_name(transport)
         self.is_tls = transport.get_extra_info("ssl_object") is not None
         self.certificate = transport.get_extra_info("peercert") or {}
-        if not self.settings.connections.add(self) or self.settings.free_connections() < 0:
+        if not self.settings.connections.add(self):
+            self.abort()
+        elif self.settings.free_connections() < 0:
+            self.settings.log_rejection()
             self.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:

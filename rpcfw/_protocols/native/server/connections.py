@@ -11,6 +11,7 @@ from typing import Any
 from rpcfw._core.endpoint import ALPN, Endpoint
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher
+from rpcfw._protocols.dispatcher.connection_set import ConnectionSet
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.server.connection import ServerConnection
 from rpcfw._protocols.native.server.exchange import MethodTable
@@ -24,7 +25,6 @@ _LEAVING_S = 5.0
 """How long an idle client may take to close its connection after a GOAWAY."""
 _SILENCE_S = 1.0
 """If a connection receives no data for this many seconds, the network may have stalled."""
-_WARNING_INTERVAL_S = 60.0
 
 
 class ServerConnections:
@@ -65,7 +65,7 @@ class ServerConnections:
         self._sweeper: asyncio.TimerHandle | None = None
         self._local: ServerConnections | None = None
         self._stopped = self._is_local = False
-        self._refused_at: float | None = None
+        self._rejection_log = others if isinstance(others, ConnectionSet) else ConnectionSet()
 
     def __iter__(self) -> Iterator[ServerConnection]:
         return iter(self._open)
@@ -178,10 +178,7 @@ class ServerConnections:
 
     def _refuse(self, connection: ServerConnection, problem: str) -> None:
         connection.refuse(f"the server {problem}; try another server")
-        now = asyncio.get_running_loop().time()
-        if self._refused_at is None or now - self._refused_at >= _WARNING_INTERVAL_S:
-            self._refused_at = now
-            logger.warning("rejecting new connections: the server %s", problem)
+        self._rejection_log.log_rejection(problem)
 
     def _gone(self, connection: ServerConnection) -> None:
         self._open.pop(connection, None)
