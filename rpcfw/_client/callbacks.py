@@ -12,6 +12,7 @@ from typing import Any
 from rpcfw._core.call import Handler, Middleware, chain
 from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observer import Observer
+from rpcfw._core.text.repeats import log_counts
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.dispatcher.gate import Gate
 from rpcfw._protocols.native.client.connector import ClientResources
@@ -85,6 +86,7 @@ class Callbacks:
                 await self.references.objects.wait_released(_CLEANUP_TIMEOUT_S)
             finally:
                 self.references.dispatcher.close()
+                log_counts()
                 self._executors.close()
 
     def _wrap(self, handler: Handler, peer: str) -> Handler:

@@ -25,7 +25,7 @@ static WriteBatcher *writer_of(PyObject *session) {
 typedef struct {
     PyObject_HEAD
     Py_ssize_t running, served, max_running;
-    char stopped;
+    char stopped, wants_slots;
 } Counts;
 
 static PyMemberDef counts_members[] = {
@@ -33,6 +33,7 @@ static PyMemberDef counts_members[] = {
     {"served", T_PYSSIZET, offsetof(Counts, served), 0, NULL},
     {"max_running", T_PYSSIZET, offsetof(Counts, max_running), 0, NULL},
     {"stopped", T_BOOL, offsetof(Counts, stopped), 0, NULL},
+    {"wants_slots", T_BOOL, offsetof(Counts, wants_slots), 0, NULL},
     {NULL},
 };
 

@@ -262,8 +262,10 @@ static int served_notify(Served *self, PyObject *name, Py_ssize_t size) {
 static int served_finish(Served *self, Py_ssize_t size) {
     FrontEnd *front = self->front;
     self->replied = 1;
-    front->dispatch->counts->served++;
-    front->dispatch->counts->running--;
+    Counts *counts = front->dispatch->counts;
+    counts->served++;
+    counts->running--;
+    if (counts->wants_slots && done(call_method((PyObject *)counts, str__offer_slot)) < 0) return -1;
     if (served_mark_ended(self) < 0) return -1;
     if (self->registered && front->protocol->forget(self) < 0) return -1;
     if (self->counter != NULL && served_count(self, size) < 0) return -1;

@@ -47,13 +47,15 @@ class OnFrames(Protocol):
 class Counts:
     """Tracks the number of running and finished handlers, and holds the concurrency limit."""
 
-    __slots__ = ("max_running", "running", "served", "stopped")
+    __slots__ = ("max_running", "running", "served", "stopped", "wants_slots")
 
     running: int
     served: int
     max_running: int
     stopped: bool
     """Whether the dispatcher has cancelled its running calls to shut down."""
+    wants_slots: bool
+    """Whether one-way requests are waiting for a running call to end."""
 
 
 class CallCounts:

@@ -17,7 +17,7 @@ import dataclasses
 import functools
 from collections.abc import Mapping
 from math import floor
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from rpcfw._core.call import MAX_TIMEOUT_S, Call, Recover, RetryableHandler, retryable
 from rpcfw._core.endpoint import Endpoint
@@ -30,6 +30,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
 from rpcfw._protocols.dispatcher.compiled import compiled_dispatch, compiled_method
+from rpcfw._protocols.dispatcher.lost_calls import log_lost_call
 from rpcfw._protocols.dispatcher.tasks import STARTS_AT_ONCE, may_nest
 from rpcfw._protocols.native.wire.frames import (
     BY_NAME,
@@ -228,6 +229,8 @@ class DatagramServer(asyncio.DatagramProtocol):
         except (ProtocolError, RpcError) as error:
             dispatcher.refused += 1
             logger.debug("datagram from %s rejected: %s", addr, error)
+            if isinstance(error, RpcError):  # a request, rather than stray traffic
+                log_lost_call("an unknown method", error.code, "its metadata is invalid or too large")
 
     def error_received(self, exc: Exception) -> None:
         logger.debug("datagram not delivered: %s", exc)
@@ -379,6 +382,8 @@ class Datagrams:
 
 class _Datagram(ServerContext):
     """The server context of a call that arrived in a datagram. No reply is sent."""
+
+    _is_datagram: ClassVar[bool] = True
 
     address: Any
 

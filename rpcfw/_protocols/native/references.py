@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol, TypeVar
 from rpcfw._core.codec import MessageError, Plan
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.references import UNSENDABLE_REFERENCE, current_scope
+from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw._protocols.native.frame_writer import COPIED_BYTES, FrameWriter
 from rpcfw._protocols.native.wire.frames import REFERENCE
 from rpcfw.errors import InterfaceError, ProtocolError
@@ -89,6 +90,10 @@ class ReferenceTable(Protocol):
 
     def is_stalled(self, timeout_s: float) -> bool:
         """Return whether an incoming message in a tunnel has made no progress for `timeout_s` seconds."""
+        ...
+
+    def undelivered_tunnels(self) -> list[PooledConnection]:
+        """Return the connections in tunnels whose one-way calls the peer may not have read."""
         ...
 
     def shut_down(self) -> None:

@@ -6,9 +6,10 @@ A session is independent of calls. It passes each frame to the handler that its 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import msgpack
@@ -26,7 +27,7 @@ from rpcfw._protocols.native.wire.liveness import Liveness, PingGuard, Verdict
 from rpcfw._protocols.native.wire.packed import PackedChunks
 from rpcfw._protocols.native.wire.reader import FrameReader, UnexpectedHttp
 from rpcfw.errors import Code, ProtocolError
-from rpcfw.transport import Link, broken, peer_name
+from rpcfw.transport import Link, broken, is_hung_up, peer_name
 from rpcfw.transport.outflow import Outflow, PingProgress
 
 logger = get_logger("rpcfw")
@@ -35,8 +36,8 @@ PING_S = "ping_s"
 """The key in a PONG's load report for the minimum ping interval that the peer allows."""
 MAX_PING_S = 60.0
 """The maximum ping interval that a peer may request. The limit ensures that broken connections are detected."""
-_LINGER_S = 5.0
-"""How long a closed link may take to flush its buffered data."""
+LINGER_S = 5.0
+"""How long closing waits for a peer that does not read."""
 _HTTP_DISABLED = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n"
     b"This is an rpcfw server, and HTTP is not enabled on this port. To enable it, start the server with\n"
@@ -48,7 +49,7 @@ def _ignore() -> None:
     pass
 
 
-def _never() -> bool:
+def _never(*_: object) -> bool:
     return False
 
 
@@ -75,6 +76,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         allows_compression: whether this side has enabled compression. Set it before the handshake.
         is_tunnel: whether this session runs inside another one, and carries its calls on references.
         has_calls: returns whether a client has calls in progress, apart from those on references.
+        delay_closing: called by `close` with its reason. If it returns True, the owner closes the session later.
     """
 
     # Attributes are read for every call, and slots are faster than a dict with this many entries.
@@ -101,6 +103,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         "allows_compression",
         "budget",
         "context",
+        "delay_closing",
         "has_calls",
         "is_tunnel",
         "link",
@@ -181,6 +184,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self.references: ReferenceTable | None = None
         self.on_references_unused: Callable[[], None] = _ignore
         self.has_calls: Callable[[], bool] = _never
+        self.delay_closing: Callable[[str], bool] = _never
         self._codecs: LinkedCodecs | None = None
         self.is_tunnel = False
         self.allows_compression = False
@@ -243,14 +247,35 @@ class Session(Receiver, asyncio.BufferedProtocol):
         """Ping the peer and return the round-trip time in seconds. Raises ConnectionError if disconnected."""
         if self.closed:
             raise ConnectionError(self._reason or "the connection is closed")
-        self._pings = number = (self._pings + 1) & 0xFFFF_FFFF
-        waiter = self._waiting_pongs[number] = self._loop.create_future()
         started = self._loop.time()
+        with self._pinging() as pong:
+            return await pong - started
+
+    async def is_read_by_peer(self) -> bool:
+        """Wait until the peer has handled all queued frames. Return False if it disconnects or stops reading."""
+        with self._pinging() as pong:
+            is_reading = True
+            while is_reading and not pong.done():
+                read_at = self._outflow.last_read_at(self._loop.time())
+                await asyncio.wait([pong], timeout=LINGER_S)
+                is_reading = not pong.done() and self._outflow.last_read_at(self._loop.time()) > read_at
+            return pong.done() and pong.exception() is None
+
+    @contextlib.contextmanager
+    def _pinging(self) -> Iterator[asyncio.Future[float]]:
+        """Send a ping, and yield a future for the time of its answer."""
+        self._pings = number = (self._pings + 1) & 0xFFFF_FFFF
+        pong = self._waiting_pongs[number] = self._loop.create_future()
         self.writer.send(PING, 0, 0, 0, number)
         try:
-            return float(await waiter) - started
+            yield pong
         finally:
-            self._waiting_pongs.pop(number, None)
+            del self._waiting_pongs[number]
+
+    @property
+    def has_undelivered_data(self) -> bool:
+        """Whether earlier writes have not reached the peer, as far as the platform reports that."""
+        return self.writer.congested or self._outflow.undelivered() > 0
 
     def fail(self, code: Code, reason: str) -> None:
         """Send a GOAWAY frame that describes the peer's protocol violation, and close the connection."""
@@ -267,7 +292,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     def close(self, reason: str) -> None:
         """Flush the queued frames and close the connection."""
-        if not self.closed:
+        if not self.closed and not self.delay_closing(reason):
             self._reason = self._reason or reason
             self._close_link()
             self._lost(None)
@@ -277,7 +302,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         if not self.closed:
             self._reason = self._reason or reason
             self.link.abort()
-            self._lost(None)
+            self._lost(ConnectionAbortedError())
 
     async def wait_closed(self) -> None:
         """Wait until the connection has closed and its buffered data has been sent or discarded."""
@@ -442,6 +467,9 @@ class Session(Receiver, asyncio.BufferedProtocol):
             raise ProtocolError(
                 f"too many pings: the minimum interval between pings is {self._ping_guard.min_interval_s:g} seconds"
             )
+        # Writing to a client that has gone would fail, and discard its one-way requests that have not been read yet.
+        if self._ping_guard is not None and is_hung_up(self.link):
+            return
         load = self.load()
         self.writer.send(PONG, 0, 0, 0, extra, msgpack.packb(load) if load else b"")
 
@@ -489,14 +517,14 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._schedule_keepalive()
 
     def _close_link(self) -> None:
-        """Flush and close the transport. If the peer does not read, abort the transport after `_LINGER_S` seconds."""
+        """Flush and close the transport. If the peer does not read, abort the transport after `LINGER_S` seconds."""
         self.writer.congested = False
         if self.references is not None and not self.is_tunnel:
             # `flush` does nothing while `congested` is set, and the writes of the tunnels can set it again.
             self.references.on_congestion(False)  # flushes the tunnels
             self.writer.congested = False
         self.writer.flush()
-        self._linger_timer = self._loop.call_later(_LINGER_S, self.link.abort)
+        self._linger_timer = self._loop.call_later(LINGER_S, self.link.abort)
         self.link.close()
 
     def _lost(self, exc: BaseException | None) -> None:
@@ -517,7 +545,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             if not waiter.done():
                 waiter.set_exception(ConnectionError(reason))
         # These callbacks refer to the connection that owns this session, and must not run after it has closed.
-        self.on_references_unused, self.has_calls = _ignore, _never
+        self.on_references_unused, self.has_calls, self.delay_closing = _ignore, _never, _never
         self._on_lost(reason, exc)
         if self.references is not None and not self.is_tunnel:
             self.references.close(reason)

@@ -15,13 +15,14 @@ import functools
 import hashlib
 import re
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Handler
 from rpcfw._core.references import TooManyReferences
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.references import Action, ids_in, send_ids
@@ -114,6 +115,7 @@ class ConnectionReferences:
         self._active_keeps = 0
         self._unsettled: set[int] = set()  # the received references whose SETTLE frame has not arrived
         self._unsent_releases: list[int] = []
+        self._withdrawing: set[int] = set()  # the released references that earlier calls may still need
         self._kinds: dict[int, ObjectKind] = {}
         self._tunnels: dict[tuple[int, int], Tunnel] = {}  # by the action of incoming frames, and the kind
         self._handlers: dict[int, Handler] = {}
@@ -260,13 +262,25 @@ class ConnectionReferences:
             send_ids(self._session.writer, Action.RELEASE, released)
             self.loop.call_soon(self._check_unused, context=self.context)
 
-    def _withdraw_soon(self, numbers: list[int]) -> None:
+    def _withdraw_soon(self, numbers: Iterable[int]) -> None:
         """End references that the peer held, after the one-way calls that have already arrived have started."""
-        if numbers:  # wait two iterations, because a simulated loop starts tasks in random order
-            soon = functools.partial(self.loop.call_soon, context=self.context)
-            soon(lambda: soon(lambda: self._withdraw(numbers)))
+        # A peer could repeat a release without limit while the backlog is stuck, so keep each number only once.
+        new = [number for number in numbers if number in self.exports and number not in self._withdrawing]
+        if new:
+            self._withdrawing.update(new)
+            self._withdraw_after(new, [*self._callees])
+
+    def _withdraw_after(self, numbers: list[int], callees: list[ServerConnection]) -> None:
+        while callees:
+            if (callee := callees.pop()).waiting:
+                callee.dispatcher.backlog.follow(callee, lambda: self._withdraw_after(numbers, callees))
+                return
+        # Wait two iterations, because a simulated loop starts tasks in random order.
+        soon = functools.partial(self.loop.call_soon, context=self.context)
+        soon(lambda: soon(lambda: self._withdraw(numbers)))
 
     def _withdraw(self, numbers: list[int]) -> None:
+        self._withdrawing.difference_update(numbers)
         for number in numbers:
             if (found := self.exports.pop(number, None)) is not None:
                 self._references.objects.release(found[0])
@@ -293,9 +307,9 @@ class ConnectionReferences:
         self._references.tables.discard(self)
         for tunnel in self._tunnels.values():
             tunnel.inner.connection_lost(None)
+        self._withdraw_soon(self.exports)
         for each in (self.held, self._unsettled, self._tunnels, self._handlers, self._callers, self._callees):
             each.clear()
-        self._withdraw_soon(list(self.exports))
 
     # Frames
 
@@ -313,7 +327,7 @@ class ConnectionReferences:
             self._release_soon([each for each in sent if each not in self._unsettled])
             self._unsettled.difference_update(sent)
         elif action == Action.RELEASE:
-            self._withdraw_soon(list(ids_in(body)))
+            self._withdraw_soon(ids_in(body))
         elif action == Action.ENDING:  # from the server's `shut_down`
             if not self._is_peer_shutting_down:
                 self._is_peer_shutting_down = True
@@ -339,6 +353,10 @@ class ConnectionReferences:
     def is_stalled(self, timeout_s: float) -> bool:
         """Return whether an incoming message in a tunnel has made no progress for `timeout_s` seconds."""
         return any(each.session.is_stalled(timeout_s) for each in self._callees)
+
+    def undelivered_tunnels(self) -> list[PooledConnection]:
+        """Return the connections in tunnels whose one-way calls the peer may not have read."""
+        return [each for each in self._callers if each.has_undelivered_calls]
 
     # Tunnels
 

@@ -308,6 +308,10 @@ class Channel(Pool, RetryableHandler):
         await asyncio.gather(*(connection.session.wait_closed() for connection in tuple(self._draining)))
         await self.close()
 
+    async def deliver(self) -> None:
+        """Wait until the server has read the one-way calls that were sent, or has stopped reading."""
+        await asyncio.gather(*(connection.deliver() for connection in (*self._ready, *self._draining)))
+
     async def close(self) -> None:
         """Close all connections; calls in progress fail with UNAVAILABLE."""
         self._closed = True

@@ -1,6 +1,6 @@
 """The client side of a connection: the handshake, close requests from the server, and connection loss.
 
-`requests` sends the calls, and `pending_calls` tracks them until they end.
+`requests` sends the calls, `pending_calls` tracks them until they end, and `delivery` waits for one-way calls.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw._protocols.calls.connection import not_connected
-from rpcfw._protocols.native.client.requests import ClientRequests
+from rpcfw._protocols.native.client.delivery import OneWayDelivery
 from rpcfw._protocols.native.frame_writer import COPIED_BYTES
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.session import Session
@@ -20,7 +20,7 @@ from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.errors import ProtocolError
 
 
-class ClientConnection(ClientRequests):
+class ClientConnection(OneWayDelivery):
     """A connection to one server. Pass `session` to a transport, then await `opened` before making calls."""
 
     greets_with_ping = False
@@ -49,6 +49,7 @@ class ClientConnection(ClientRequests):
         super().__init__(peer, session, on_closed, max_waiting)
         self._opened: asyncio.Future[None] = self._loop.create_future()
         session.on_references_unused = self._ended
+        session.delay_closing = self._delay_closing
         session.has_calls = lambda: bool(self._pending)
         unexpected = self._unexpected
         # The list is indexed by frame type.
@@ -98,6 +99,7 @@ class ClientConnection(ClientRequests):
         if not self._opened.done():
             self._opened.set_exception(not_connected(f"no connection to {self.peer}: {reason}"))
             self._opened.exception()  # mark it as retrieved in case no task is waiting
+        self._end_delivery(reason, error)
         self._fail_all(f"the connection to {self.peer} was lost: {reason}")
         self._queue.dismiss()
         self._on_closed()

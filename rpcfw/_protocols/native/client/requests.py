@@ -66,6 +66,7 @@ class ClientRequests(PendingCalls):
         self._binder = Binder(peer)
         self._methods: dict[MethodSpec, Bound] = {}
         self._heads: dict[bytes, bytes] = {}  # the encoded prefix for the most recent metadata
+        self._one_way_sent_at = -math.inf  # when the latest one-way call was sent; see `delivery`
 
     if compiled is None:  # otherwise, the base class from the C extension provides `begin`
 
@@ -172,7 +173,7 @@ class ClientRequests(PendingCalls):
                 self.peer, size_of(body) - (METADATA_HEAD_BYTES + len(metadata) if metadata else 0)
             )
         if codec.spec.oneway:
-            self._idle_since = self._loop.time()
+            self._idle_since = self._one_way_sent_at = self._loop.time()
             writer.send(REQUEST, flags | ONEWAY, method, stream, extra, body)
             if writer.is_sending(stream):
                 await self._until_sent(call, codec, stream)
@@ -287,6 +288,8 @@ class ClientRequests(PendingCalls):
         spec = call.method
         bound = await self._binder.bind(spec, self.hello, describe, call.deadline)
         number, codec = bound
+        if spec.oneway:
+            self._deliver_at_exit()
         if codec.has_references:
             bound = number, self.session.codecs.link(codec)
         if self._binder.is_settled(spec):

@@ -123,4 +123,4 @@ class ServerConnection(ServerRequests):
             if not exchange.codec.spec.oneway:  # no caller waits for one-way calls, so they continue
                 self._cancel(exchange)
         if not self._exchanges:
-            self._end()
+            self._rest()

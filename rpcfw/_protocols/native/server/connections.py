@@ -63,6 +63,7 @@ class ServerConnections:
         self.leaving: dict[ServerConnection, float] = {}
         self._emptied = asyncio.Event()
         self._sweeper: asyncio.TimerHandle | None = None
+        self._swept_at = 0.0
         self._local: ServerConnections | None = None
         self._stopped = self._is_local = False
         self._rejection_log = others if isinstance(others, ConnectionSet) else ConnectionSet()
@@ -213,7 +214,9 @@ class ServerConnections:
             elif connection.session.has_references:
                 continue  # neither idle nor too old, because closing it would end the references
             elif connection in self.leaving:
-                quiet = connection.running == 0 and not connection.session.receiving
+                # A call since the last sweep may be followed by one-way requests that have not been read yet.
+                is_idle = connection.running == 0 and connection.idle_since < self._swept_at
+                quiet = is_idle and not connection.session.receiving
                 asked_at = self.leaving[connection]
                 is_overdue = quiet and now - asked_at >= _LEAVING_S
                 if is_overdue and not connection.session.is_delivering(asked_at, limits.stall_s):
@@ -227,6 +230,7 @@ class ServerConnections:
                 and now - connection.idle_since >= limits.idle_s
             ):
                 self._send_away(connection, "the connection was idle for too long; connect again when needed")
+        self._swept_at = now
         self._sweeper = loop.call_later(min(1.0, limits.handshake_timeout_s / 2), self.sweep)
 
     def _send_away(self, connection: ServerConnection, reason: str) -> None:

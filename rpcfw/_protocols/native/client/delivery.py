@@ -1,0 +1,83 @@
+"""Makes sure that a server has read the one-way calls of a connection before that connection closes.
+
+If anything arrives at a closed socket, the kernel resets the connection, which discards the requests in transit. A
+server handles frames in order, so its answer to a ping confirms all earlier requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import math
+
+from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.calls.connection import PooledConnection
+from rpcfw._protocols.native.client.requests import ClientRequests
+from rpcfw._protocols.native.session import LINGER_S
+
+logger = get_logger("rpcfw")
+
+
+class OneWayDelivery(ClientRequests):
+    """The part of a client connection that delays closing for its one-way calls."""
+
+    _closing: asyncio.Task[None] | None = None
+
+    @property
+    def has_undelivered_calls(self) -> bool:
+        """Whether closing now could discard one-way calls, apart from those on references."""
+        session, sent_at = self.session, self._one_way_sent_at
+        if sent_at == -math.inf or session.closed:
+            return False
+        # An idle client does not wait. Its server has received all data, and has no reason to send any.
+        is_recent = session.heard_at <= sent_at and self._loop.time() - sent_at < LINGER_S
+        return bool(is_recent or self.farewell or self._pending or session.has_undelivered_data)
+
+    async def deliver(self) -> bool:
+        """Wait until the server has read the one-way calls that were sent. Return False if it has stopped reading."""
+        is_read = not self.has_undelivered_calls or await self._confirm()
+        for tunnel in self._undelivered_tunnels():
+            is_read = is_read and await tunnel.deliver()
+        return is_read
+
+    async def _confirm(self) -> bool:
+        next_stream = self.next_stream
+        is_read = await self.session.is_read_by_peer()
+        if not is_read and not self.session.closed:
+            self._warn_of_loss(f"it has read nothing for {LINGER_S:g} s")
+        if self.next_stream == next_stream:
+            self._one_way_sent_at = -math.inf
+        return is_read
+
+    def _undelivered_tunnels(self) -> list[PooledConnection]:
+        references = self.session.references
+        if references is None or self.session.is_tunnel:
+            return []
+        return references.undelivered_tunnels()
+
+    def _delay_closing(self, reason: str) -> bool:
+        """Return False if the session can close now. Otherwise, close it after `deliver`."""
+        if self._closing is None:
+            if not self.has_undelivered_calls and not self._undelivered_tunnels():
+                return False
+            self._stop_accepting()
+            context: contextvars.Context = self.session.context.copy()
+            self._closing = self._loop.create_task(self._close_later(reason), context=context)
+        return self._closing is not asyncio.current_task()
+
+    async def _close_later(self, reason: str) -> None:
+        if await self.deliver():
+            self.session.close(reason)
+        else:
+            self.session.abort(reason)
+
+    def _end_delivery(self, reason: str, error: BaseException | None) -> None:
+        """Log the one-way calls that a failure of the connection may have discarded."""
+        self._cancel_exit_hook()
+        is_unconfirmed = self._one_way_sent_at >= self.session.heard_at or self._closing is not None
+        # A server that closes without an error has read everything, because unread data causes a reset.
+        if error is not None and is_unconfirmed and self._one_way_sent_at != -math.inf:
+            self._warn_of_loss(reason)
+
+    def _warn_of_loss(self, reason: str) -> None:
+        logger.warning("the latest one-way calls to %s may be lost: %s", self.peer, reason)

@@ -1,0 +1,239 @@
+"""One-way requests that exceed a server's limits wait there, and each of them runs or is reported."""
+
+import asyncio
+import contextlib
+import random
+
+import pytest
+
+import rpcfw
+from rpcfw import ConnectionLimits, ConnectionOptions, RpcError
+from rpcfw.middleware import RateLimit
+from tests.protocols.native.one_way import Mail, count_lost
+from tests.seed import seeded_rng
+from tests.support.harness import Harness, limits, until
+from tests.support.virtual_time import virtual_time
+
+FEW_STREAMS = limits(connection=ConnectionLimits(max_streams=4))
+FEW_RUNNING = limits(max_running=4)
+
+both_limits = pytest.mark.parametrize("limit", [FEW_STREAMS, FEW_RUNNING], ids=["max_streams", "max_running"])
+
+
+@contextlib.asynccontextmanager
+async def mailing(limit, scheme="mem", **options):
+    harness, mail = Harness(scheme), Mail()
+    server = await harness.serve(mail, limits=limit)
+    client = harness.connect(server, retry=None, **options)
+    yield mail, client.stub(Mail), server, client
+    await harness.close()
+
+
+@both_limits
+@pytest.mark.both_loops
+async def test_a_burst_runs_in_order(limit):
+    async with mailing(limit, "tcp") as (mail, stub, _, _):
+        for number in range(300):
+            await stub.send(number, data=bytes([number % 256]) * 100)
+            if number % 50 == 0:
+                await asyncio.sleep(0)  # later requests arrive while the backlog is starting
+        await until(lambda: len(mail.finished) == 300)
+        assert mail.started == [*range(300)]
+
+
+@pytest.mark.parametrize("compression", [False, True])
+@virtual_time
+async def test_large_requests_wait_too(compression):
+    limit = limits(max_running=1, compression=compression)
+    async with mailing(limit, options=ConnectionOptions(compression=compression)) as (mail, stub, _, _):
+        for number in range(4):
+            await stub.send(number, 1, bytes([number]) * 300_000)
+        await asyncio.sleep(5)
+        assert mail.finished == [0, 1, 2, 3]
+
+
+@both_limits
+@virtual_time
+async def test_the_wait_does_not_shorten_the_timeout(limit, caplog):
+    async with mailing(limit, timeout_s=3) as (mail, stub, _, _):
+        for number in range(20):
+            await stub.send(number, 2)
+        await stub.send(20, 4)
+        await asyncio.sleep(60)
+        assert sorted(mail.finished) == [*range(20)]
+    assert caplog.messages == [
+        "a one-way call of tests.one_way.Mail/send failed with DEADLINE_EXCEEDED: it was cancelled at its timeout"
+    ]
+
+
+@pytest.mark.parametrize("limit", [FEW_STREAMS, limits(max_running=10)])
+@virtual_time
+async def test_ordinary_calls_pass_the_backlog(limit):
+    async with mailing(limit) as (mail, stub, _, _):
+        for number in range(100):
+            await stub.send(number, 1)
+        await asyncio.sleep(1.5)
+        for _ in range(5):
+            await stub.ping()
+            await asyncio.sleep(1)
+        assert len(mail.started) < 100
+        await asyncio.sleep(30)
+
+
+@virtual_time
+async def test_the_end_of_an_ordinary_call_starts_a_waiting_request():
+    async with mailing(FEW_RUNNING) as (mail, stub, _, _):
+        await stub.ping()
+        calls = asyncio.gather(*(stub.wait() for _ in range(4)))
+        await asyncio.sleep(1)
+        await stub.send(1)
+        await asyncio.sleep(1)
+        assert mail.started == []
+        mail.may_end.set()
+        await calls
+        await asyncio.sleep(0.001)
+        assert mail.finished == [1]
+
+
+@virtual_time
+async def test_requests_progress_while_ordinary_calls_fill_all_but_the_reserve():
+    async with mailing(FEW_RUNNING) as (mail, stub, _, _):
+        calls = asyncio.gather(*(stub.wait() for _ in range(3)))
+        await asyncio.sleep(1)
+        for number in range(5):
+            await stub.send(number, 1)
+        await asyncio.sleep(6)
+        assert len(mail.finished) == 5
+        mail.may_end.set()
+        await calls
+
+
+@virtual_time
+async def test_connections_take_turns():
+    harness, mail = Harness("mem"), Mail()
+    server = await harness.serve(mail, limits=limits(max_running=1))
+    first, second = (harness.connect(server).stub(Mail) for _ in range(2))
+    for number in range(20):
+        await first.send(number, 1)
+    await second.send(99, 1)
+    await asyncio.sleep(30)
+    assert mail.started.index(99) <= 2
+    await harness.close()
+
+
+@virtual_time
+async def test_the_backlog_uses_at_most_a_quarter_of_the_budget(caplog):
+    async with mailing(limits(max_running=1, max_memory_bytes=400_000)) as (mail, stub, server, _):
+        for _ in range(30):
+            await stub.send(0, 1, bytes(9000))
+        await asyncio.sleep(0.5)
+        assert 90_000 < server._resources.budget.used <= 100_000
+        await asyncio.sleep(30)
+    assert (len(mail.finished), count_lost(caplog)) == (11, 19)
+    assert "increase max_memory_bytes" in caplog.messages[0]
+
+
+@pytest.mark.parametrize(("grace_s", "finished"), [(20, 20), (2.5, 8)])
+@virtual_time
+async def test_shutdown_runs_the_backlog_within_its_grace_period(grace_s, finished, caplog):
+    async with mailing(FEW_STREAMS) as (mail, stub, server, client):
+        for number in range(20):
+            await stub.send(number, 1)
+        await client.close()
+        await server.drain(grace_s)
+    assert (len(mail.finished), count_lost(caplog)) == (finished, 20 - finished)
+
+
+@rpcfw.service("tests.one_way.Office")
+class Office:
+    def __init__(self):
+        self.mail = Mail()
+
+    async def open(self) -> rpcfw.Ref[Mail]:
+        return self.mail
+
+    async def replay(self, mail: rpcfw.Ref[Mail]) -> None:
+        for number in range(20):
+            await mail.send(number, 1)
+
+
+@virtual_time
+async def test_a_release_does_not_overtake_waiting_callbacks():
+    harness, mail = Harness("mem"), Mail()
+    options = ConnectionOptions(settings=ConnectionLimits(max_streams=4))
+    server = await harness.serve(Office())
+    client = harness.connect(server, options=options)
+    await client.stub(Office).replay(mail)
+    await asyncio.sleep(10)
+    assert sorted(mail.finished) == [*range(20)]
+    assert client._callbacks.references.exported == 0
+    await harness.close()
+
+
+@virtual_time
+async def test_calls_on_a_reference_outlast_its_client_and_a_graceful_shutdown():
+    harness, office = Harness("mem"), Office()
+    server = await harness.serve(office, limits=FEW_STREAMS)
+    client = harness.connect(server)
+    mail = await client.stub(Office).open()
+    for number in range(20):
+        await mail.send(number, 1)
+    await client.close()
+    await server.drain(20)
+    assert sorted(office.mail.finished) == [*range(20)]
+    await harness.close()
+
+
+async def send_bursts(rng, client, numbers, sent):
+    stub = client.stub(Mail)
+    with contextlib.suppress(RpcError):  # the server has shut down
+        for number in numbers:
+            data = bytes([number % 256]) * rng.choice([0, 0, 0, 3000, 70_000])
+            await stub.send(number, rng.choice([0, 0.1, 0.1, 1, 3]), data)
+            sent.append(number)
+            if rng.random() < 0.05:
+                await asyncio.sleep(rng.choice([0, 0.3, 2]))
+            if rng.random() < 0.05:
+                with contextlib.suppress(RpcError):
+                    await stub.ping()
+    await asyncio.sleep(rng.choice([0, 0, 5]))
+    await client.close()
+
+
+async def run_random_scenario(rng):
+    """Return the service and the calls that were awaited, after random bursts and a shutdown."""
+    harness, mail, sent = Harness("mem"), Mail(), []
+    limit = limits(
+        max_running=rng.choice([1, 5, 30, 1000]),
+        max_memory_bytes=rng.choice([500_000, 2**29]),
+        max_age_s=rng.choice([None, 1]),
+        connection=ConnectionLimits(max_streams=rng.choice([1, 8, 1000])),
+    )
+    server = await harness.serve(mail, limits=limit, middleware=rng.choice([[], [], [RateLimit(20)]]))
+    senders = [
+        send_bursts(
+            random.Random(rng.random()),
+            harness.connect(server, timeout_s=rng.choice([2, 10, None])),
+            range(1000 * index, 1000 * index + rng.randrange(80)),
+            sent,
+        )
+        for index in range(rng.randint(1, 3))
+    ]
+    sending = asyncio.gather(*senders)
+    await asyncio.sleep(rng.choice([0.05, 1.05, 8.05, 300]))
+    await server.drain(rng.choice([0.52, 5.02, 300]))
+    await sending
+    await harness.close()
+    return mail, sent
+
+
+@pytest.mark.parametrize("seed", range(10))
+@virtual_time
+async def test_each_awaited_call_runs_once_or_is_counted_as_lost(seed, caplog):
+    rng = seeded_rng()
+    for _ in range(25):
+        caplog.clear()
+        mail, sent = await run_random_scenario(rng)
+        assert len(set(mail.started)) == len(mail.started)
+        assert set(mail.started) <= set(sent)
+        assert len(mail.finished) + count_lost(caplog) == len(sent)
