@@ -46,6 +46,11 @@ Response = tuple[int, Headers, bytes]
 class RequestListener(Protocol):
     """Receives the body of a request, and is notified if the client disconnects."""
 
+    @property
+    def held(self) -> int:
+        """The number of bytes that the listener holds from the memory budget."""
+        ...
+
     def on_body(self, data: bytes) -> None:
         """Handle the next part of the request body."""
 
@@ -54,6 +59,9 @@ class RequestListener(Protocol):
 
     def on_body_error(self, error: RpcError) -> None:
         """Respond with an error, because the rest of the request body cannot be read."""
+
+    def reject_body(self, error: RpcError) -> None:
+        """Reject the request before its handler starts, because its body exceeds a limit."""
 
     def on_disconnect(self) -> None:
         """Stop processing the request, because no response can be sent."""

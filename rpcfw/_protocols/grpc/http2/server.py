@@ -11,10 +11,11 @@ from collections.abc import Callable, Mapping
 from email.utils import formatdate
 from typing import Any, Final
 
-from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.grpc.http2.link import Http2Link, RawHeaders, ResetCode
-from rpcfw._protocols.http.calls import HttpCall
+from rpcfw._protocols.http.calls import ExchangeContext, HttpCall
 from rpcfw._protocols.http.connection import MIN_BODY_RATE, HttpSettings
 from rpcfw._protocols.http.errors import HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange, HeaderDecoder, Headers
@@ -27,6 +28,8 @@ logger = get_logger("rpcfw")
 _SHUTDOWN_PING: Final = b"shutdown"
 _LINGER_S: Final = 1.0
 """How long the server waits for a client to acknowledge a shutdown, or to close its end of a stream or connection."""
+_TINY_BYTES: Final = 4096
+"""An unfinished request below this size, such as a health check, does not count toward the memory budget."""
 # `on_request` only adds up the header sizes of a request with more headers than this. The check is for a large header
 # that is repeated many times, which requires a long list.
 _FEW_HEADERS: Final = 16
@@ -85,11 +88,12 @@ class Http2Exchange(Exchange):
     """
 
     # Every call uses these. Without a slot, Python does not optimize an attribute that has a default in a class.
-    __slots__ = ("_arrived", "_connection", "_is_paused", "_stream", "_withheld", "finished", "headers", "listener",
-                 "memo", "method", "path", "query", "raw_headers", "received", "started")  # fmt: skip
+    __slots__ = ("_arrived", "_connection", "_held", "_is_paused", "_stream", "_withheld", "finished", "headers",
+                 "listener", "memo", "method", "path", "query", "raw_headers", "received", "started")  # fmt: skip
 
     is_streaming = _has_sent_continue = False
     _withheld: int  # the bytes that have not been acknowledged, because the body is paused
+    _arrived_at_check = 0  # when `check_timeouts` last extended `_read_by`
     _unsent_bytes = 0  # at the last check that found any
     _progressed_at = math.inf  # when the client was last seen to read the response
     _read_by = math.inf  # the deadline for more of the request body
@@ -109,8 +113,8 @@ class Http2Exchange(Exchange):
         self.received = self.started = self.finished = False
         self._is_paused = False
         self._withheld = 0
-        # The bytes of the body that have arrived since `check_timeouts` last extended `_read_by`.
-        self._arrived = 0
+        self._arrived = 0  # the size of the body so far
+        self._held = 0  # the bytes that `_hold` has taken from the memory budget
 
     @property
     def scheme(self) -> str:
@@ -213,6 +217,8 @@ class Http2Exchange(Exchange):
 
     def on_data(self, data: bytes, is_last: bool) -> None:
         self.received = is_last
+        if self._held:
+            self._release()
         if data:
             if self.listener is not None:
                 self.listener.on_body(data)
@@ -223,16 +229,40 @@ class Http2Exchange(Exchange):
                 self._connection.consume(self._stream, len(data))
         if is_last and self.listener is not None:
             self.listener.on_body_end()
+        elif self._arrived >= _TINY_BYTES:
+            self._hold()
+
+    def _hold(self) -> None:
+        """Count an unfinished request toward the memory budget, until it is so large that its listener does that."""
+        connection = self._connection
+        listener = self.listener
+        if listener is None or listener.held or self.is_upload:
+            return
+        size = min(self._arrived, LARGE_BYTES)
+        budget = connection.dispatcher.budget
+        # As with HTTP/1.1, each connection has room for one small request even if the budget is full.
+        if connection.unfinished_bytes + size > LARGE_BYTES and budget.used + size > budget.limit:
+            listener.reject_body(connection.dispatcher.no_memory())
+            return
+        self._held = size
+        budget.used += size
+        connection.unfinished_bytes += size
+
+    def _release(self) -> None:
+        self._connection.dispatcher.budget.give(self._held)
+        self._connection.unfinished_bytes -= self._held
+        self._held = 0
 
     def on_closed(self, code: int) -> None:
+        if self._held:
+            self._release()
         if self._withheld > 0:
             self.resume_body()
         listener, self.listener, self.finished = self.listener, None, True
         if listener is not None:
             listener.on_disconnect()
-            if isinstance(listener, HttpCall) and listener.task and listener.ignores_disconnect:
-                self._connection.detached.add(listener.task)
-                listener.task.add_done_callback(self._connection.detached.discard)
+            if isinstance(listener, ExchangeContext):
+                self._connection.detach(listener)
 
     def check_timeouts(self, now: float) -> None:
         """Reset the stream if the client has stopped sending its request or reading its response."""
@@ -253,8 +283,9 @@ class Http2Exchange(Exchange):
                 connection.reset(self._stream, ResetCode.NO_ERROR)
         elif not (self.received or self.is_upload):
             # Each `MIN_BODY_RATE` bytes since the last check extend the deadline by one second.
-            self._read_by = min(now + limits.stall_s, self._read_by + self._arrived / MIN_BODY_RATE)
-            self._arrived = 0
+            earned_s = (self._arrived - self._arrived_at_check) / MIN_BODY_RATE
+            self._read_by = min(now + limits.stall_s, self._read_by + earned_s)
+            self._arrived_at_check = self._arrived
             if now >= self._read_by:
                 connection.fail_request(self, HttpError(408, "timed out while waiting for the request body"))
 
@@ -265,6 +296,7 @@ class Http2Connection(Http2Link):
     Attributes:
         fail_request: Responds to a request that cannot be read, in the format that its client expects.
         detached: The handlers that continue after their stream was reset. They count toward `max_streams`.
+        unfinished_bytes: The part of the memory budget that the small unfinished requests use.
     """
 
     streams: dict[int, Any]
@@ -272,10 +304,11 @@ class Http2Connection(Http2Link):
     def __init__(
         self,
         settings: HttpSettings,
-        limits: ConnectionLimits,
+        dispatcher: Dispatcher,
         fail_request: Callable[[Exchange, HttpError], None],
     ) -> None:
-        super().__init__(limits, settings.connections.buffer, is_client=False)
+        super().__init__(dispatcher.settings, settings.connections.buffer, is_client=False)
+        self.dispatcher = dispatcher
         self.settings = settings
         self.fail_request = fail_request
         self.peer = ""
@@ -283,6 +316,8 @@ class Http2Connection(Http2Link):
         self.certificate: Mapping[str, Any] = {}
         self.decoder = RequestDecoder()
         self.detached: set[asyncio.Task[None]] = set()
+        self.unfinished_bytes = 0
+        self._excused_s = 0.0  # see `detach`
         self._outflow: Outflow
         self._opened_at = self._active_at = self.loop.time()
         self._handshake_by = self._opened_at + settings.limits.handshake_timeout_s
@@ -352,6 +387,24 @@ class Http2Connection(Http2Link):
         if is_last:
             exchange.on_data(b"", True)
 
+    def detach(self, call: ExchangeContext) -> None:
+        """Count a call toward `max_streams` if its handler continues although its stream was reset."""
+        if not call.task:
+            return
+        if not (isinstance(call, HttpCall) and call.ignores_disconnect):
+            if call.cancelled:
+                return
+            # The call is one-way. Clients reset it at their deadline, which seems early if the request was read late.
+            # Such a client has kept each stream open for its whole timeout, so the remaining times add up to less than
+            # `max_streams` times the age of the connection. Those resets do not count. The factor 2 is a margin.
+            now = self.loop.time()
+            excused_s = self._excused_s + call.deadline - now
+            if excused_s <= 2 * self.limits.max_streams * (now - self._opened_at):
+                self._excused_s = excused_s
+                return
+        self.detached.add(call.task)
+        call.task.add_done_callback(self.detached.discard)
+
     def on_ping_ack(self, data: bytes) -> None:
         if data == _SHUTDOWN_PING and self._final_goaway_at != math.inf:
             self._send_final_goaway()
@@ -405,7 +458,9 @@ class Http2Connection(Http2Link):
             if self._unread_s(self._finished_at, now) >= timeout_s:
                 self.abort()
             return
-        if now >= self._final_goaway_at:
+        # The acknowledgment of an active client may be behind one-way calls, which a final GOAWAY would discard.
+        is_active = self.streams or now - self.read_at < _LINGER_S
+        if now >= self._final_goaway_at + (limits.stall_s if is_active else 0.0):
             # The client has not acknowledged the ping in time, so continue the shutdown without it.
             self._send_final_goaway()
         is_unanswered = self._pinged_at > self.read_at

@@ -142,7 +142,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
     def _accept_only_grpc(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
         """Return the connection for a ``grpc://`` or ``grpcs://`` address of the server. `Host` calls this."""
         settings = dataclasses.replace(self.settings(endpoint.transport), application=self._handle_only_grpc)
-        return Http2Connection(settings, self._host.dispatcher.settings, _fail_request)
+        return Http2Connection(settings, self._host.dispatcher, _fail_request)
 
     def _handle_only_grpc(self, exchange: Exchange) -> None:
         dialect = dialect_of(exchange.headers.get("content-type", ""))
@@ -155,7 +155,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
 
     def _connection(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol:
         if first.startswith(b"PRI "):  # the connection preface of HTTP/2
-            return Http2Connection(self.settings(endpoint), self._host.dispatcher.settings, _fail_request)
+            return Http2Connection(self.settings(endpoint), self._host.dispatcher, _fail_request)
         return self.http1(endpoint)
 
     def handle(self, exchange: Exchange) -> None:

@@ -118,7 +118,12 @@ class SharedPath:
         self._connect = connect
         self.on_body = call.on_body
         self.on_body_error = call.on_body_error
+        self.reject_body = call.reject_body
         self.on_disconnect = call.on_disconnect
+
+    @property
+    def held(self) -> int:
+        return self._call.held
 
     def on_body_end(self) -> None:
         call = self._call

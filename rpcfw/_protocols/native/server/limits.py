@@ -27,7 +27,8 @@ class Limits:
     Attributes:
         max_connections: the maximum number of client connections. The limit on open files (`ulimit -n`) may lower it.
         max_running: the maximum number of concurrent handlers. A cancelled handler counts until it exits.
-        max_memory_bytes: the memory budget for large messages that are being received, handled or sent.
+        max_memory_bytes: the memory budget for large messages that are being received, handled or sent, and for
+            unfinished HTTP/2 requests of 4 KiB or more.
         threads: the size of the thread pool for blocking methods (`offload="thread"`).
         processes: the size of the process pool for CPU-bound methods (`offload="process"`).
         handshake_timeout_s: how long a new connection may take to send its handshake.
