@@ -25,6 +25,7 @@ from rpcfw._core.items import Batch, stream_start
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.tree import node_of
 from rpcfw._protocols.calls.attempts import Unsent, source_error
+from rpcfw._protocols.dispatcher.lost_calls import log_lost_call
 from rpcfw._protocols.grpc.client.headers import reply_metadata
 from rpcfw._protocols.grpc.client.session import ClientSession
 from rpcfw._protocols.grpc.http2.link import RawHeaders, ResetCode
@@ -48,6 +49,13 @@ _CODE_OF_RESET: Final[Mapping[int, Code]] = {
     ResetCode.ENHANCE_YOUR_CALM: Code.RESOURCE_EXHAUSTED,
     ResetCode.INADEQUATE_SECURITY: Code.PERMISSION_DENIED,
 }
+_REJECTIONS: Final = (
+    Code.UNIMPLEMENTED,
+    Code.UNAUTHENTICATED,
+    Code.PERMISSION_DENIED,
+    Code.RESOURCE_EXHAUSTED,
+)
+"""The codes with which other gRPC servers and proxies reject a call."""
 
 
 class CallOwner(Protocol):
@@ -300,6 +308,42 @@ class ClientCall:
         """Wait until the client stream has been closed, after the call has ended."""
         if self.sender is not None and not self.sender.done():
             await asyncio.wait([self.sender])
+
+
+class OneWayCall(ClientCall):
+    """A gRPC call without a waiting caller. If it did not run, that is logged, unless an rpcfw server does so."""
+
+    def fail(self, error: Exception | None) -> None:
+        """End the call, and log it if it is lost."""
+        session = self.owner.session
+        path = self.call.method.path
+        is_unread = False
+        if isinstance(error, Unsent):
+            log_lost_call(path, error.code, "the server refused its stream, or the connection closed first")
+        elif isinstance(error, RpcError):
+            has_expired = error.code is Code.DEADLINE_EXCEEDED and error.origin is Origin.LOCAL
+            if has_expired and session.unsent(self.stream):
+                log_lost_call(path, error.code, "it could not be sent before its timeout")
+            elif self._is_unlogged_rejection(error):
+                log_lost_call(path, error.code)
+            # An rpcfw server still runs a request that it reads after the timeout.
+            elif session.closed or (has_expired and session.allows_pings):
+                is_unread = self.stream in session.unread
+        super().fail(error)
+        if is_unread:
+            session.unread.add(self.stream)
+            if not session.closed:
+                session.beat()  # the answer removes the stream again
+
+    def _is_unlogged_rejection(self, error: RpcError) -> bool:
+        # Only an rpcfw server reports `executed`. It logs rejections, but cannot know that a missing method is one-way.
+        if error.executed is False:
+            return error.code is Code.UNIMPLEMENTED
+        return error.code in _REJECTIONS and self._reader is None and not self.owner.session.allows_pings
+
+    def _end(self, *, reset: bool) -> None:
+        self.owner.session.unread.discard(self.stream)
+        super()._end(reset=reset)
 
 
 class StreamingCall(ClientCall):

@@ -38,12 +38,20 @@ _RECHECK_S: Final = 0.1
 """The time allowed for reading that response after a pause."""
 _CHECK_INTERVAL_S: Final = 1.0
 _LINGER_S: Final = 5.0
+_STALL_S: Final = 30.0
+"""How long `deliver` waits for a server that reads nothing."""
+_POLL_S: Final = 0.1
 
 
 class SessionEvents(Protocol):
     """The callbacks of a `ClientSession`."""
 
     peer: str
+
+    @property
+    def has_one_way_calls(self) -> bool:
+        """Whether one-way calls are in progress."""
+        ...
 
     def on_settings(self, max_streams: int) -> None:
         """Handle the server's settings."""
@@ -68,6 +76,7 @@ class ClientSession(Http2Link):
         last_written_stream: The highest stream ID whose request may have been written to the transport.
         must_write: Whether a streaming or one-way request is queued. Such a request is written before the next read is
             parsed, because a GOAWAY frame would discard it, and the pool only resends ordinary unary calls.
+        unread: The streams of the one-way calls that the server may not have read yet.
         peer_load: Always empty, because gRPC servers do not report their load in heartbeats.
     """
 
@@ -91,7 +100,10 @@ class ClientSession(Http2Link):
         self._assumed_alive_at = self._pinged_at = -math.inf
         self._awaits_ping_ack = self._has_settings = False
         self._timer: asyncio.TimerHandle | None = None
-        self._gone = Notifier()
+        self._changed = Notifier()
+        self.unread: set[int] = set()
+        self._ahead_of_ping: set[int] = set()  # the part of `unread` that the answer to the ping confirms
+        self._closing: asyncio.Task[None] | None = None
 
     @property
     def heard_at(self) -> float:
@@ -155,21 +167,67 @@ class ClientSession(Http2Link):
         self._pinged_stream = self.last_stream
         # Write the requests first. A ping would overtake them, and a server that has no calls allows no pings.
         self.flush()
+        self._ahead_of_ping = {stream for stream in self.unread if not self.unsent(stream)}
         self.ping_progress.start(self._outflow)
         self.send_ping()
         return True
 
     def flush(self) -> None:
         self.last_written_stream = self.last_stream
-        self.must_write = False
+        if not self.write_paused:
+            self.must_write = False
         super().flush()
 
+    async def deliver(self) -> bool:
+        """Wait until the server has read the one-way calls so far. If it does not, log that and return False."""
+        if self.closed or not self.unread:
+            return True
+        self.flush()
+        awaited = set(self.unread)
+        last_remaining = give_up_at = math.inf
+        while awaited := awaited & self.unread:
+            if self.closed:
+                return False  # `on_lost` has logged the calls
+            now = self.loop.time()
+            unsent = sum(map(self.unsent, awaited))
+            remaining = len(awaited) + unsent + self._outflow.undelivered()
+            if remaining < last_remaining:
+                give_up_at = now + _STALL_S
+            last_remaining = remaining
+            if now >= give_up_at:
+                self.unread -= awaited
+                self._warn_of_loss(len(awaited), f"it has read nothing for {_STALL_S:g} s")
+                return False
+            if not unsent and not self._ping_if_silent(0.0):
+                break  # the server's policy allows no ping
+            await self._changed.changes_before(now + _POLL_S)
+        # Only an rpcfw server lets a handler continue after its client has disconnected.
+        leave_at = self.loop.time() + _LINGER_S
+        while not self.allows_pings and self._events.has_one_way_calls and self.loop.time() < leave_at:
+            await self._changed.changes_before(self.loop.time() + _POLL_S)
+        return True
+
+    def _warn_of_loss(self, count: int, reason: str) -> None:
+        logger.warning("%d one-way calls to %s may be lost: %s", count, self._events.peer, reason)
+
     def close(self, reason: str = "the connection was closed") -> None:
-        """Close the connection. One-way calls get a few seconds to finish, because closing could discard them."""
-        if not self.closed:
-            if not self._events.on_closing(reason):
-                super().close(reason)
+        """Close the connection. One-way calls are delivered first, because closing could discard them."""
+        if self.closed:
+            return
+        if not self._events.on_closing(reason):
+            super().close(reason)
             self._linger()
+        elif self._closing is None:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._closing = self.loop.create_task(self._close_later(reason), context=self.context.copy())
+
+    async def _close_later(self, reason: str) -> None:
+        if await self.deliver() and self.allows_pings:
+            self._linger()  # the calls get a few seconds to finish, so that the client can log their rejection
+            self.close(reason)
+        elif not self.closed:
+            self.abort(reason)
 
     def _linger(self) -> None:
         """Abort the connection if it has not closed within `_LINGER_S` seconds."""
@@ -182,7 +240,7 @@ class ClientSession(Http2Link):
         """Wait until the transport has closed."""
         # `link` only exists once the connection has been made.
         while not self._is_lost and hasattr(self, "link"):
-            await self._gone.next_change()
+            await self._changed.next_change()
 
     def connection_made(self, transport: Any) -> None:
         self._outflow = Outflow(transport)
@@ -193,13 +251,16 @@ class ClientSession(Http2Link):
             self.abort("the server only supports HTTP/1; if it is an rpcfw server, start it with --grpc")
         if self.must_write:
             self.flush()
+            if self.must_write:
+                self.must_write = False
+                self.write_headers()
         super().buffer_updated(nbytes)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         super().connection_lost(exc)
         if self._timer is not None:
             self._timer.cancel()
-        self._gone.notify()
+        self._changed.notify()
 
     def on_settings(self, max_streams: int, max_header_bytes: int) -> None:
         self._has_settings = True
@@ -209,6 +270,8 @@ class ClientSession(Http2Link):
     def on_ping_ack(self, data: bytes) -> None:
         self._awaits_ping_ack = False
         self.ping_progress.stop()
+        self.unread -= self._ahead_of_ping
+        self._changed.notify()
         if self.may_ping_at:  # the server counts from the arrival of the ping
             self.may_ping_at = self.read_at + self._min_interval_s
 
@@ -235,3 +298,6 @@ class ClientSession(Http2Link):
             self._timer.cancel()
         self.ping_progress.stop()
         self._events.on_lost()
+        if self.unread:
+            self._warn_of_loss(len(self.unread), self.reason)
+        self._changed.notify()

@@ -267,6 +267,11 @@ class Http2Link(asyncio.BufferedProtocol):
             for stream in [stream for stream in self._blocked if self.unsent(stream) < QUEUED_BYTES]:
                 self._blocked.pop(stream).notify()
 
+    def write_headers(self) -> None:
+        """Write the headers of queued requests although the transport is full. ngh2 puts them ahead of all data."""
+        if not (self.closed or self.link.is_closing()):
+            self.link.write(self._engine.data_to_send(_WRITE_BYTES))
+
     def _submit_consumed(self) -> None:
         acknowledge = self._engine.acknowledge_received_data
         for stream, size in self._consumed:
