@@ -191,6 +191,7 @@ ROWS = {
 }
 FOLLOW_UPS = {"step": ["compensate"], "reservation": ["confirm", "cancel"]}
 NOT_FOR_METHODS = {"around", "service", "replicated", "ProtoDescriptors"}
+ONLY_FOR_STREAMS = {"subscription"}  # see tests/client/cluster/test_nested_timeouts.py
 COVERED_BY = {"method": "timeout_s", "AccessRule": "requires", "HttpRule": "Route"}
 
 
@@ -224,7 +225,12 @@ def test_every_public_declaration_has_a_row():
         if is_declaration(getattr(each, name))
     }
     found |= inspect.signature(rpcfw.method).parameters.keys() - {"function"}
-    found -= {*NOT_FOR_METHODS, *COVERED_BY, *(name for names in FOLLOW_UPS.values() for name in names)}
+    found -= {
+        *NOT_FOR_METHODS,
+        *ONLY_FOR_STREAMS,
+        *COVERED_BY,
+        *(name for names in FOLLOW_UPS.values() for name in names),
+    }
     assert found == ROWS.keys() - {"Field", "Meta", "validator", "Depends"}
 
 

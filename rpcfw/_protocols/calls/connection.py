@@ -20,6 +20,8 @@ QUIET_S = 0.01
 
 The peer may have closed the connection while this process was busy.
 """
+DELIVERY_STALL_S = 10.0
+"""How long `deliver` waits for a server that reads nothing."""
 
 
 class PooledSession(Protocol):

@@ -36,8 +36,9 @@ PING_S = "ping_s"
 """The key in a PONG's load report for the minimum ping interval that the peer allows."""
 MAX_PING_S = 60.0
 """The maximum ping interval that a peer may request. The limit ensures that broken connections are detected."""
-LINGER_S = 5.0
-"""How long closing waits for a peer that does not read."""
+_LINGER_S = 5.0
+"""How long a closed link may take to flush its buffered data."""
+_PROGRESS_POLL_S = 0.5
 _HTTP_DISABLED = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n"
     b"This is an rpcfw server, and HTTP is not enabled on this port. To enable it, start the server with\n"
@@ -251,14 +252,15 @@ class Session(Receiver, asyncio.BufferedProtocol):
         with self._pinging() as pong:
             return await pong - started
 
-    async def is_read_by_peer(self) -> bool:
-        """Wait until the peer has handled all queued frames. Return False if it disconnects or stops reading."""
+    async def is_read_by_peer(self, stall_s: float) -> bool:
+        """Wait until the peer has handled all queued frames.
+
+        Return False if it disconnects, or reads nothing for `stall_s` seconds.
+        """
+        began = self._loop.time()
         with self._pinging() as pong:
-            is_reading = True
-            while is_reading and not pong.done():
-                read_at = self._outflow.last_read_at(self._loop.time())
-                await asyncio.wait([pong], timeout=LINGER_S)
-                is_reading = not pong.done() and self._outflow.last_read_at(self._loop.time()) > read_at
+            while not pong.done() and self._unread_s(began) < stall_s:
+                await asyncio.wait([pong], timeout=_PROGRESS_POLL_S)
             return pong.done() and pong.exception() is None
 
     @contextlib.contextmanager
@@ -517,14 +519,14 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._schedule_keepalive()
 
     def _close_link(self) -> None:
-        """Flush and close the transport. If the peer does not read, abort the transport after `LINGER_S` seconds."""
+        """Flush and close the transport. If the peer does not read, abort the transport after `_LINGER_S` seconds."""
         self.writer.congested = False
         if self.references is not None and not self.is_tunnel:
             # `flush` does nothing while `congested` is set, and the writes of the tunnels can set it again.
             self.references.on_congestion(False)  # flushes the tunnels
             self.writer.congested = False
         self.writer.flush()
-        self._linger_timer = self._loop.call_later(LINGER_S, self.link.abort)
+        self._linger_timer = self._loop.call_later(_LINGER_S, self.link.abort)
         self.link.close()
 
     def _lost(self, exc: BaseException | None) -> None:

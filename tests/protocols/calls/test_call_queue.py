@@ -104,10 +104,11 @@ async def test_running_one_way_calls_occupy_no_slot() -> None:
     harness, desk = Harness("mem"), Desk()
     server = await harness.serve(desk, limits=SMALL)
     stub = harness.connect(server, middleware=[]).stub(Desk)
-    for number in range(2 * STREAMS):  # as many run as other calls may, and no more
+    for number in range(2 * STREAMS):  # as many run as other calls may, and the rest wait
         await stub.leave(number)
     await asyncio.gather(*(stub.ask(number) for number in range(STREAMS)))
-    assert desk.begun == [*range(STREAMS), *range(STREAMS)]
+    await asyncio.sleep(2)
+    assert desk.begun == [*range(STREAMS), *range(STREAMS), *range(STREAMS, 2 * STREAMS)]
     await harness.close()
 
 

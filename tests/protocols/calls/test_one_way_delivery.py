@@ -84,8 +84,10 @@ async def test_close_gives_up_on_a_server_that_reads_nothing(caplog):
     await client.stub(Mail).send(1)
     began = now()
     await client.close()
-    assert now() - began == pytest.approx(5)
-    assert caplog.messages == ["the latest one-way calls to mem://0 may be lost: it has read nothing for 5 s"]
+    assert now() - began == pytest.approx(10)
+    assert caplog.messages == [
+        "the latest one-way calls to mem://0 may be lost: it has read nothing for 10 s"
+    ]
     await harness.close()
 
 

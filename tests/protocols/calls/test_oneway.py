@@ -121,10 +121,14 @@ async def test_calls_count_toward_the_limits_until_they_end(scheme, limits):
             inbox.released.clear()
             for _ in range(3):
                 await stub.wait()
-            await until(lambda count=count: server._dispatcher.refused == count)
+            # The third call is rejected over UDP, and waits over TCP.
+            if scheme == "udp":
+                await until(lambda count=count: server._dispatcher.refused == count)
+            else:
+                await until(lambda: sum(connection.waiting for connection in server._connections) == 1)
             assert server.running == 2
             inbox.released.set()
-            await until(lambda: not server.running)
+            await until(lambda: not server.running and not server._dispatcher.backlog)
         assert not any(connection._silent_calls for connection in server._connections)
 
 

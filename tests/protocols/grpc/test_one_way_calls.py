@@ -54,7 +54,7 @@ async def test_a_client_waits_until_a_busy_server_has_read_its_calls(how, timeou
         waiting = asyncio.ensure_future(
             setup.client.close() if how == "close" else setup.connection.deliver()
         )
-        await asyncio.sleep(12)
+        await asyncio.sleep(8)
         assert not waiting.done()
         link.resume_reading()
         await asyncio.wait_for(asyncio.gather(waiting, setup.lab.event_log.until("note", 10)), 1)

@@ -101,7 +101,10 @@ async def test_invalid_arguments_are_logged(scheme, caplog):
 
 @all_protocols
 async def test_an_invalid_token_is_logged(scheme, caplog):
-    async with calling(scheme, [Login(StaticTokens({TOKEN: rpcfw.auth.Principal("ada")}))]) as (call, failures):
+    async with calling(scheme, [Login(StaticTokens({TOKEN: rpcfw.auth.Principal("ada")}))]) as (
+        call,
+        failures,
+    ):
         await call("record", entry=SECRET)
         await until(lambda: failures.codes)
     assert count_lost(caplog) == 1

@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.calls.connection import DELIVERY_STALL_S
 from rpcfw._protocols.calls.keepalive import Keepalive
 from rpcfw._protocols.grpc.http2.link import Http2Link, ResetCode
 from rpcfw.transport.outflow import Outflow, PingProgress
@@ -38,8 +39,6 @@ _RECHECK_S: Final = 0.1
 """The time allowed for reading that response after a pause."""
 _CHECK_INTERVAL_S: Final = 1.0
 _LINGER_S: Final = 5.0
-_STALL_S: Final = 30.0
-"""How long `deliver` waits for a server that reads nothing."""
 _POLL_S: Final = 0.1
 
 
@@ -192,11 +191,11 @@ class ClientSession(Http2Link):
             unsent = sum(map(self.unsent, awaited))
             remaining = len(awaited) + unsent + self._outflow.undelivered()
             if remaining < last_remaining:
-                give_up_at = now + _STALL_S
+                give_up_at = now + DELIVERY_STALL_S
             last_remaining = remaining
             if now >= give_up_at:
                 self.unread -= awaited
-                self._warn_of_loss(len(awaited), f"it has read nothing for {_STALL_S:g} s")
+                self._warn_of_loss(len(awaited), f"it has read nothing for {DELIVERY_STALL_S:g} s")
                 return False
             if not unsent and not self._ping_if_silent(0.0):
                 break  # the server's policy allows no ping

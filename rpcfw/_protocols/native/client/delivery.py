@@ -7,15 +7,16 @@ server handles frames in order, so its answer to a ping confirms all earlier req
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import math
 
 from rpcfw._core.text.logs import get_logger
-from rpcfw._protocols.calls.connection import PooledConnection
+from rpcfw._protocols.calls.connection import DELIVERY_STALL_S, PooledConnection
 from rpcfw._protocols.native.client.requests import ClientRequests
-from rpcfw._protocols.native.session import LINGER_S
 
 logger = get_logger("rpcfw")
+
+_IDLE_S = 5.0
+"""After this time without a one-way call, a client counts as idle even if it has not heard from its server."""
 
 
 class OneWayDelivery(ClientRequests):
@@ -30,7 +31,7 @@ class OneWayDelivery(ClientRequests):
         if sent_at == -math.inf or session.closed:
             return False
         # An idle client does not wait. Its server has received all data, and has no reason to send any.
-        is_recent = session.heard_at <= sent_at and self._loop.time() - sent_at < LINGER_S
+        is_recent = session.heard_at <= sent_at and self._loop.time() - sent_at < _IDLE_S
         return bool(is_recent or self.farewell or self._pending or session.has_undelivered_data)
 
     async def deliver(self) -> bool:
@@ -42,9 +43,9 @@ class OneWayDelivery(ClientRequests):
 
     async def _confirm(self) -> bool:
         next_stream = self.next_stream
-        is_read = await self.session.is_read_by_peer()
+        is_read = await self.session.is_read_by_peer(DELIVERY_STALL_S)
         if not is_read and not self.session.closed:
-            self._warn_of_loss(f"it has read nothing for {LINGER_S:g} s")
+            self._warn_of_loss(f"it has read nothing for {DELIVERY_STALL_S:g} s")
         if self.next_stream == next_stream:
             self._one_way_sent_at = -math.inf
         return is_read
@@ -61,7 +62,7 @@ class OneWayDelivery(ClientRequests):
             if not self.has_undelivered_calls and not self._undelivered_tunnels():
                 return False
             self._stop_accepting()
-            context: contextvars.Context = self.session.context.copy()
+            context = self.session.context.copy()
             self._closing = self._loop.create_task(self._close_later(reason), context=context)
         return self._closing is not asyncio.current_task()
 

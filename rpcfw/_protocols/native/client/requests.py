@@ -173,10 +173,11 @@ class ClientRequests(PendingCalls):
                 self.peer, size_of(body) - (METADATA_HEAD_BYTES + len(metadata) if metadata else 0)
             )
         if codec.spec.oneway:
-            self._idle_since = self._one_way_sent_at = self._loop.time()
             writer.send(REQUEST, flags | ONEWAY, method, stream, extra, body)
             if writer.is_sending(stream):
                 await self._until_sent(call, codec, stream)
+            else:
+                self._idle_since = self._one_way_sent_at = self._loop.time()
             return None
         if not codec.is_unary:
             return await self._streams.call(call, codec, stream, header, body)
@@ -232,6 +233,7 @@ class ClientRequests(PendingCalls):
             raise
         finally:
             del future  # break the cycle: future -> error -> traceback -> this frame
+        self._one_way_sent_at = self._loop.time()
         self._pending.pop(stream, None)
         self._ended()
 
