@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import dataclasses
 import functools
 import random
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar
 from urllib.parse import parse_qsl
@@ -60,6 +61,7 @@ from rpcfw.transport import Transport, default_transports
 
 S = TypeVar("S")
 DEFAULT_TIMEOUT_S = 10.0
+_CANCELLED_CLOSE_S = 1.0
 
 
 class Client(ReplicationAware, PinAware):
@@ -336,18 +338,20 @@ class Client(ReplicationAware, PinAware):
     async def close(self) -> None:
         """Close all connections.
 
-        Calls in progress fail with UNAVAILABLE. It is safe to call this more than once.
+        Calls in progress fail with UNAVAILABLE. One-way calls that were sent are delivered first. It is safe to call
+        this more than once.
         """
         if self.rules is not None:
             # Log the rules that match no server now, because closing the cluster discards the list of servers.
             self.rules.report()
         self._closed = True
-        if self._sole is not None:
-            await self._sole.close()
+        with _aborting_if_cancelled(self.channels):
+            if self._sole is not None:
+                await self._sole.close()
+            if self._cluster is not None:
+                await self._cluster.close()
         if self._pins is not None:
             await self._pins.close()
-        if self._cluster is not None:
-            await self._cluster.close()
         if self._own_registry is not None:
             await self._own_registry.close()
         await self._callbacks.close()
@@ -411,6 +415,30 @@ class Client(ReplicationAware, PinAware):
         self._keepalive = {name: labels[name] for name in OPTIONS if name in labels}
         query = "&".join(option for option in query.split("&") if option.partition("=")[0] not in OPTIONS)
         return f"{base}?{query}" if query else base
+
+
+@contextlib.contextmanager
+def _aborting_if_cancelled(channels: Sequence[Channel | DatagramChannel]) -> Iterator[None]:
+    """Keep a cancelled task from waiting long for closing channels to deliver their one-way calls."""
+    connections = [
+        each for channel in channels if isinstance(channel, Channel) for each in channel.open_connections
+    ]
+
+    def abort() -> None:
+        for connection in connections:
+            if not connection.session.closed:
+                connection.session.abort("closing the client was cancelled")
+
+    task = asyncio.current_task()
+    timer = task.get_loop().call_later(_CANCELLED_CLOSE_S, abort) if task and task.cancelling() else None
+    try:
+        yield
+    except asyncio.CancelledError:
+        abort()
+        raise
+    finally:
+        if timer is not None:
+            timer.cancel()
 
 
 def _chain_with_retry(

@@ -30,6 +30,9 @@ def log_lost_call(path: str, code: Code, reason: str = "", *, is_known: bool = T
         is_known: Pass False if a remote caller has chosen `path`. All such calls then count as repeats.
     """
     reason = reason or _REASONS.get(code, "it was rejected")
-    counting_repeats(logger, (path if is_known else "", code)).warning(
+    kind = (
+        code if code is Code.RESOURCE_EXHAUSTED else (code, reason)
+    )  # the text of a limit has changing numbers
+    counting_repeats(logger, (path if is_known else "", kind)).warning(
         "a one-way call of %.200s failed with %s: %s", path, code.name, reason
     )

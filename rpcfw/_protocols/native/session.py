@@ -77,6 +77,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         allows_compression: whether this side has enabled compression. Set it before the handshake.
         is_tunnel: whether this session runs inside another one, and carries its calls on references.
         has_calls: returns whether a client has calls in progress, apart from those on references.
+        confirmed_at: the peer has answered a ping that was sent at this time.
         delay_closing: called by `close` with its reason. If it returns True, the owner closes the session later.
     """
 
@@ -85,6 +86,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         "_codecs",
         "_is_link_closed",
         "_keepalive_timer",
+        "_latest_ping_at",
         "_linger_timer",
         "_link_closed_event",
         "_liveness",
@@ -103,6 +105,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         "_waiting_pongs",
         "allows_compression",
         "budget",
+        "confirmed_at",
         "context",
         "delay_closing",
         "has_calls",
@@ -173,6 +176,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         # Created on demand, because it is large and few connections need it.
         self._link_closed_event: asyncio.Event | None = None
         self._pings = 0
+        self._latest_ping_at = self.confirmed_at = -math.inf
         self._waiting_pongs: dict[int, asyncio.Future[float]] = {}
         self._reason: str | None = None
         # Returns the load report for a PONG. A server replaces the default, which reports nothing.
@@ -241,8 +245,14 @@ class Session(Receiver, asyncio.BufferedProtocol):
             return  # the pings would arrive together, and exceed the server's rate limit
         if not self._may_pause_reading:
             self.ping_progress.start(self._outflow, self.writer.backlog)
+        self._send_ping()
+
+    def _send_ping(self) -> int:
+        """Queue a ping and return its number."""
         self._pings = (self._pings + 1) & 0xFFFF_FFFF
+        self._latest_ping_at = self._loop.time()
         self.writer.send(PING, 0, 0, 0, self._pings)
+        return self._pings
 
     async def ping(self) -> float:
         """Ping the peer and return the round-trip time in seconds. Raises ConnectionError if disconnected."""
@@ -266,9 +276,8 @@ class Session(Receiver, asyncio.BufferedProtocol):
     @contextlib.contextmanager
     def _pinging(self) -> Iterator[asyncio.Future[float]]:
         """Send a ping, and yield a future for the time of its answer."""
-        self._pings = number = (self._pings + 1) & 0xFFFF_FFFF
+        number = self._send_ping()
         pong = self._waiting_pongs[number] = self._loop.create_future()
-        self.writer.send(PING, 0, 0, 0, number)
         try:
             yield pong
         finally:
@@ -477,6 +486,8 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     def _pong(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         self.ping_progress.stop()
+        if extra == self._pings:
+            self.confirmed_at = self._latest_ping_at
         if body:
             try:
                 # The limits only need to exceed the few entries of a real load report.

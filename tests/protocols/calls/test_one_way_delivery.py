@@ -120,6 +120,54 @@ async def test_a_connection_that_fails_after_one_way_calls_is_logged(caplog):
     await harness.close()
 
 
+@pytest.mark.parametrize("later", ["reply of an earlier call", "timeout"])
+@virtual_time
+async def test_only_the_answer_to_a_later_request_confirms_a_call(later, caplog):
+    harness, mail = Harness("mem"), Mail()
+    client, session = await busy_server(harness, mail)
+    stub = client.stub(Mail)
+    session.link.resume_reading()
+    earlier = asyncio.ensure_future(stub.wait())
+    await asyncio.sleep(0.1)
+    session.link.pause_reading()
+    await stub.send(1)
+    await asyncio.sleep(0.1)
+    mail.may_end.set()
+    await earlier
+    if later == "timeout":
+        with pytest.raises(rpcfw.RpcError):
+            await stub.with_options(timeout_s=0.1).ping()
+    session.abort("killed")
+    await asyncio.sleep(0.1)
+    assert "one-way calls to mem://0 may be lost" in caplog.text
+    await harness.close()
+
+
+@pytest.mark.parametrize("cancelled", ["body", "close", "all tasks"])
+@virtual_time
+async def test_a_cancellation_ends_the_wait_for_a_frozen_server(cancelled, caplog):
+    harness = Harness("mem")
+    client, _ = await busy_server(harness, Mail())
+    connection, others = connection_of(client), asyncio.all_tasks()
+
+    async def job():
+        async with client:
+            await client.stub(Mail).send(1)
+            if cancelled == "all tasks":
+                connection.drain()  # starts closing in the background
+            await asyncio.sleep(0 if cancelled == "close" else 100)
+
+    task, began = asyncio.create_task(job()), now()
+    await asyncio.sleep(1)
+    for each in asyncio.all_tasks() - others if cancelled == "all tasks" else [task]:
+        each.cancel()
+    await asyncio.wait([task])
+    assert connection.session.closed
+    assert now() - began == pytest.approx(2 if cancelled == "body" else 1)
+    assert "may be lost" in caplog.text
+    await harness.close()
+
+
 @virtual_time
 async def test_a_server_keeps_an_old_connection_while_one_way_calls_arrive():
     harness, mail = Harness("mem"), Mail()
@@ -145,6 +193,16 @@ for number in range(50):
     stub.send(number)
 print(flush=True)
 """,
+    "dropped": """
+stub = rpcfw.blocking.connect(sys.argv[1]).stub(Mail)
+stub.ping()
+input()
+for number in range(50):
+    stub.send(number)
+del stub
+gc.collect()
+print(flush=True)
+""",
     "async": """
 async def main():
     global stub
@@ -165,7 +223,7 @@ async def test_a_script_that_never_closes_its_client_delivers_its_calls(script, 
     mail = Mail()
     server = await tcp_harness.serve(mail)
     code = (
-        "import asyncio, sys, rpcfw.blocking\nfrom tests.protocols.native.one_way import Mail"
+        "import asyncio, gc, sys, rpcfw.blocking\nfrom tests.protocols.native.one_way import Mail"
         + SCRIPTS[script]
     )
     pipe = asyncio.subprocess.PIPE

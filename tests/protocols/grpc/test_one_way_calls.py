@@ -71,7 +71,7 @@ async def test_a_client_that_gives_up_logs_one_warning(caplog):
         await asyncio.wait_for(asyncio.gather(setup.connection.deliver(), setup.client.close()), 60)
         link.abort()
     (warning,) = warnings(caplog)
-    assert warning.startswith("10 one-way calls")
+    assert warning.startswith("10 one-way call(s)")
 
 
 @virtual_time
@@ -85,7 +85,7 @@ async def test_a_lost_connection_logs_its_unconfirmed_calls(caplog):
         link.abort()
         await asyncio.sleep(0.1)
     (warning,) = warnings(caplog)
-    assert warning.startswith("1 one-way calls")
+    assert warning.startswith("1 one-way call(s)")
 
 
 @virtual_time
@@ -186,14 +186,14 @@ OUTCOMES = {  # the server's script, the size of the argument, and the code in t
     "refused stream": (lambda peer, stream: peer.engine.reset_stream(stream, REFUSED), 1, "UNAVAILABLE"),
     "never written": (lambda peer, stream: None, 2000, "DEADLINE_EXCEEDED"),
     "logged by rpcfw": (status(16, **{"rpcfw-executed": "false"}), 1, None),
-    "error in the handler": (status(5), 1, None),
-    "slow handler": (lambda peer, stream: None, 1, None),
+    "error in the handler": (status(5), 1, "NOT_FOUND"),
+    "slow handler": (lambda peer, stream: None, 1, "DEADLINE_EXCEEDED"),
 }
 
 
 @pytest.mark.parametrize("name", OUTCOMES)
 @virtual_time
-async def test_the_client_only_logs_a_call_that_did_not_run(name, caplog):
+async def test_the_client_logs_the_failures_that_no_rpcfw_server_has_logged(name, caplog):
     script, size, code = OUTCOMES[name]
     async with scripted(script, {ngh2.Setting.INITIAL_WINDOW_SIZE: 100}, timeout_s=1) as (client, peers):
         await client.stub(Lab).note(b"secret" * size)

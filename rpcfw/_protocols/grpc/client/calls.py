@@ -49,13 +49,6 @@ _CODE_OF_RESET: Final[Mapping[int, Code]] = {
     ResetCode.ENHANCE_YOUR_CALM: Code.RESOURCE_EXHAUSTED,
     ResetCode.INADEQUATE_SECURITY: Code.PERMISSION_DENIED,
 }
-_REJECTIONS: Final = (
-    Code.UNIMPLEMENTED,
-    Code.UNAUTHENTICATED,
-    Code.PERMISSION_DENIED,
-    Code.RESOURCE_EXHAUSTED,
-)
-"""The codes with which other gRPC servers and proxies reject a call."""
 
 
 class CallOwner(Protocol):
@@ -324,22 +317,22 @@ class OneWayCall(ClientCall):
             has_expired = error.code is Code.DEADLINE_EXCEEDED and error.origin is Origin.LOCAL
             if has_expired and session.unsent(self.stream):
                 log_lost_call(path, error.code, "it could not be sent before its timeout")
-            elif self._is_unlogged_rejection(error):
-                log_lost_call(path, error.code)
-            # An rpcfw server still runs a request that it reads after the timeout.
-            elif session.closed or (has_expired and session.allows_pings):
+            elif session.closed and self.stream in session.unread:
+                is_unread = True  # the session logs these together
+            elif error.executed is False:  # an rpcfw server has logged its rejection
+                if error.code is Code.UNIMPLEMENTED:  # unless it cannot know that the method is one-way
+                    log_lost_call(path, error.code)
+            elif not session.allows_pings:  # not known to be an rpcfw server
+                log_lost_call(
+                    path, error.code, "its server returned this error, or did not finish it in time"
+                )
+            elif has_expired:  # an rpcfw server still runs a request that it reads after the timeout
                 is_unread = self.stream in session.unread
         super().fail(error)
         if is_unread:
             session.unread.add(self.stream)
             if not session.closed:
                 session.beat()  # the answer removes the stream again
-
-    def _is_unlogged_rejection(self, error: RpcError) -> bool:
-        # Only an rpcfw server reports `executed`. It logs rejections, but cannot know that a missing method is one-way.
-        if error.executed is False:
-            return error.code is Code.UNIMPLEMENTED
-        return error.code in _REJECTIONS and self._reader is None and not self.owner.session.allows_pings
 
     def _end(self, *, reset: bool) -> None:
         self.owner.session.unread.discard(self.stream)

@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import log_counts
 from rpcfw._protocols.calls.connection import DELIVERY_STALL_S
 from rpcfw._protocols.calls.keepalive import Keepalive
 from rpcfw._protocols.grpc.http2.link import Http2Link, ResetCode
@@ -207,7 +208,7 @@ class ClientSession(Http2Link):
         return True
 
     def _warn_of_loss(self, count: int, reason: str) -> None:
-        logger.warning("%d one-way calls to %s may be lost: %s", count, self._events.peer, reason)
+        logger.warning("%d one-way call(s) to %s may be lost: %s", count, self._events.peer, reason)
 
     def close(self, reason: str = "the connection was closed") -> None:
         """Close the connection. One-way calls are delivered first, because closing could discard them."""
@@ -220,6 +221,11 @@ class ClientSession(Http2Link):
             if self._timer is not None:
                 self._timer.cancel()
             self._closing = self.loop.create_task(self._close_later(reason), context=self.context.copy())
+            self._closing.add_done_callback(lambda task: self._abort_if_cancelled(task, reason))
+
+    def _abort_if_cancelled(self, task: asyncio.Task[None], reason: str) -> None:
+        if task.cancelled() and not self.closed:  # as at the end of `asyncio.run`
+            self.abort(reason)
 
     async def _close_later(self, reason: str) -> None:
         if await self.deliver() and self.allows_pings:
@@ -299,4 +305,6 @@ class ClientSession(Http2Link):
         self._events.on_lost()
         if self.unread:
             self._warn_of_loss(len(self.unread), self.reason)
+        if self._closing is not None:
+            log_counts()  # of the lost one-way calls, because the program may exit next
         self._changed.notify()

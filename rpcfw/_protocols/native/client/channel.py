@@ -94,6 +94,11 @@ class Channel(Pool, RetryableHandler):
         """The connections that accept calls."""
         return tuple(self._ready)
 
+    @property
+    def open_connections(self) -> tuple[PooledConnection, ...]:
+        """All connections, including those that are draining."""
+        return (*self._ready, *self._draining)
+
     # Calls
 
     def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
@@ -310,7 +315,7 @@ class Channel(Pool, RetryableHandler):
 
     async def deliver(self) -> None:
         """Wait until the server has read the one-way calls that were sent, or has stopped reading."""
-        await asyncio.gather(*(connection.deliver() for connection in (*self._ready, *self._draining)))
+        await asyncio.gather(*(connection.deliver() for connection in self.open_connections))
 
     async def close(self) -> None:
         """Close all connections; calls in progress fail with UNAVAILABLE."""
@@ -318,7 +323,7 @@ class Channel(Pool, RetryableHandler):
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         await self._stop_connecting()
-        sessions = [connection.session for connection in (*self._ready, *self._draining)]
+        sessions = [connection.session for connection in self.open_connections]
         self._ready.clear()
         self.sole = None
         self._draining.clear()

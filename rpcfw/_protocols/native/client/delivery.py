@@ -7,11 +7,11 @@ server handles frames in order, so its answer to a ping confirms all earlier req
 from __future__ import annotations
 
 import asyncio
-import math
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.connection import DELIVERY_STALL_S, PooledConnection
 from rpcfw._protocols.native.client.requests import ClientRequests
+from rpcfw.errors import Code
 
 logger = get_logger("rpcfw")
 
@@ -27,12 +27,23 @@ class OneWayDelivery(ClientRequests):
     @property
     def has_undelivered_calls(self) -> bool:
         """Whether closing now could discard one-way calls, apart from those on references."""
-        session, sent_at = self.session, self._one_way_sent_at
-        if sent_at == -math.inf or session.closed:
+        if self.session.closed or self._is_confirmed():
             return False
         # An idle client does not wait. Its server has received all data, and has no reason to send any.
-        is_recent = session.heard_at <= sent_at and self._loop.time() - sent_at < _IDLE_S
-        return bool(is_recent or self.farewell or self._pending or session.has_undelivered_data)
+        is_recent = self._loop.time() - self._one_way_sent_at < _IDLE_S
+        return bool(is_recent or self.farewell or self._pending or self.session.has_undelivered_data)
+
+    def _is_confirmed(self) -> bool:
+        """Return whether the server has answered a request or a ping that followed the latest one-way call."""
+        if not self._unconfirmed_streams:
+            return True
+        later_replies = self.next_stream - self._unconfirmed_streams - len(self._pending)
+        return later_replies > 0 or self.session.confirmed_at > self._one_way_sent_at
+
+    def give_up(self, stream: int, code: Code, error: Exception | None = None) -> None:
+        if self._unconfirmed_streams and stream in self._pending:
+            self._unconfirmed_streams += 1  # it ends without a reply
+        super().give_up(stream, code, error)
 
     async def deliver(self) -> bool:
         """Wait until the server has read the one-way calls that were sent. Return False if it has stopped reading."""
@@ -47,7 +58,7 @@ class OneWayDelivery(ClientRequests):
         if not is_read and not self.session.closed:
             self._warn_of_loss(f"it has read nothing for {DELIVERY_STALL_S:g} s")
         if self.next_stream == next_stream:
-            self._one_way_sent_at = -math.inf
+            self._unconfirmed_streams = 0
         return is_read
 
     def _undelivered_tunnels(self) -> list[PooledConnection]:
@@ -64,20 +75,19 @@ class OneWayDelivery(ClientRequests):
             self._stop_accepting()
             context = self.session.context.copy()
             self._closing = self._loop.create_task(self._close_later(reason), context=context)
+            # If the task is cancelled, as at the end of `asyncio.run`, nothing else would close the session.
+            self._closing.add_done_callback(lambda _: self.session.abort(reason))
         return self._closing is not asyncio.current_task()
 
     async def _close_later(self, reason: str) -> None:
         if await self.deliver():
             self.session.close(reason)
-        else:
-            self.session.abort(reason)
 
     def _end_delivery(self, reason: str, error: BaseException | None) -> None:
         """Log the one-way calls that a failure of the connection may have discarded."""
         self._cancel_exit_hook()
-        is_unconfirmed = self._one_way_sent_at >= self.session.heard_at or self._closing is not None
         # A server that closes without an error has read everything, because unread data causes a reset.
-        if error is not None and is_unconfirmed and self._one_way_sent_at != -math.inf:
+        if error is not None and not self._is_confirmed():
             self._warn_of_loss(reason)
 
     def _warn_of_loss(self, reason: str) -> None:

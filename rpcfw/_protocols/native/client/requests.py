@@ -66,7 +66,9 @@ class ClientRequests(PendingCalls):
         self._binder = Binder(peer)
         self._methods: dict[MethodSpec, Bound] = {}
         self._heads: dict[bytes, bytes] = {}  # the encoded prefix for the most recent metadata
-        self._one_way_sent_at = -math.inf  # when the latest one-way call was sent; see `delivery`
+        # For `delivery`: when the latest one-way call was sent, and `next_stream` at that time or 0.
+        self._one_way_sent_at = -math.inf
+        self._unconfirmed_streams = 0
 
     if compiled is None:  # otherwise, the base class from the C extension provides `begin`
 
@@ -177,7 +179,8 @@ class ClientRequests(PendingCalls):
             if writer.is_sending(stream):
                 await self._until_sent(call, codec, stream)
             else:
-                self._idle_since = self._one_way_sent_at = self._loop.time()
+                self._idle_since = self._one_way_sent_at = self.clock()
+                self._unconfirmed_streams = self.next_stream
             return None
         if not codec.is_unary:
             return await self._streams.call(call, codec, stream, header, body)
@@ -233,7 +236,7 @@ class ClientRequests(PendingCalls):
             raise
         finally:
             del future  # break the cycle: future -> error -> traceback -> this frame
-        self._one_way_sent_at = self._loop.time()
+        self._one_way_sent_at, self._unconfirmed_streams = self.clock(), self.next_stream
         self._pending.pop(stream, None)
         self._ended()
 
