@@ -61,7 +61,7 @@ from rpcfw.transport import Transport, default_transports
 
 S = TypeVar("S")
 DEFAULT_TIMEOUT_S = 10.0
-_CANCELLED_CLOSE_S = 1.0
+_CANCELLED_CLOSE_S = 5.0
 
 
 class Client(ReplicationAware, PinAware):
@@ -419,7 +419,7 @@ class Client(ReplicationAware, PinAware):
 
 @contextlib.contextmanager
 def _aborting_if_cancelled(channels: Sequence[Channel | DatagramChannel]) -> Iterator[None]:
-    """Keep a cancelled task from waiting long for closing channels to deliver their one-way calls."""
+    """If the current task is cancelled, limit the time that closing channels get for their one-way calls."""
     connections = [
         each for channel in channels if isinstance(channel, Channel) for each in channel.open_connections
     ]
@@ -429,12 +429,12 @@ def _aborting_if_cancelled(channels: Sequence[Channel | DatagramChannel]) -> Ite
             if not connection.session.closed:
                 connection.session.abort("closing the client was cancelled")
 
-    task = asyncio.current_task()
-    timer = task.get_loop().call_later(_CANCELLED_CLOSE_S, abort) if task and task.cancelling() else None
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    timer = loop.call_later(_CANCELLED_CLOSE_S, abort) if task and task.cancelling() else None
     try:
         yield
     except asyncio.CancelledError:
-        abort()
+        loop.call_later(_CANCELLED_CLOSE_S, abort)  # the connections continue to close in the background
         raise
     finally:
         if timer is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextvars import Context
 from typing import Any, Protocol
 
 from rpcfw._core.call import Call, Recover
@@ -220,6 +221,31 @@ class PooledConnection:
             self._exit_hook = None
             if not self.session.closed:
                 await self.deliver()
+
+
+class Closing:
+    """Runs the work that closes a session after its one-way calls were delivered.
+
+    The end of `asyncio.run` cancels all tasks, so the work restarts once. A second cancellation calls `abort`.
+    """
+
+    def __init__(
+        self, work: Callable[[], Coroutine[Any, Any, None]], abort: Callable[[], None], context: Context
+    ) -> None:
+        self._work, self._abort, self._context = work, abort, context
+        self._may_restart = True
+        self._start()
+
+    def _start(self) -> None:
+        self.task = asyncio.get_running_loop().create_task(self._work(), context=self._context.copy())
+        self.task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled() and self._may_restart:
+            self._may_restart = False
+            self._start()
+        elif task.cancelled():
+            self._abort()
 
 
 def _run_now(step: Coroutine[Any, Any, None]) -> None:

@@ -282,6 +282,8 @@ class Session(Receiver, asyncio.BufferedProtocol):
             yield pong
         finally:
             del self._waiting_pongs[number]
+            if not pong.cancel() and not pong.cancelled():
+                pong.exception()  # marks it as retrieved, in case the waiter was cancelled
 
     @property
     def has_undelivered_data(self) -> bool:

@@ -7,6 +7,7 @@ import pytest
 
 import rpcfw
 from rpcfw._protocols.native.wire.frames import PING, frame
+from rpcfw.grpc import Grpc
 from tests.protocols.native.one_way import Mail
 from tests.support.harness import Harness, connection_of, limits, until
 from tests.support.virtual_time import now, virtual_time
@@ -162,9 +163,34 @@ async def test_a_cancellation_ends_the_wait_for_a_frozen_server(cancelled, caplo
     for each in asyncio.all_tasks() - others if cancelled == "all tasks" else [task]:
         each.cancel()
     await asyncio.wait([task])
-    assert connection.session.closed
-    assert now() - began == pytest.approx(2 if cancelled == "body" else 1)
+    assert now() - began == pytest.approx(1 if cancelled == "close" else 6)
+    await connection.session.wait_closed()
+    assert now() - began == pytest.approx(6)
     assert "may be lost" in caplog.text
+    await harness.close()
+
+
+@pytest.mark.parametrize("query", ["", "?protocol=grpc"])
+@virtual_time
+async def test_cancelling_all_tasks_does_not_discard_calls_to_a_busy_server(query):
+    harness, mail = Harness("mem"), Mail()
+    server = await harness.serve(mail, protocols=[Grpc(reflection=False)])
+    client = rpcfw.connect(f"{server.endpoint}{query}", transports=harness.transports)
+    await client.stub(Mail).ping()
+    session, others = client.channels[0].connections[0].session, asyncio.all_tasks()
+    session.link.pause_reading()  # delays the server's confirmation, and its flow control updates
+    for number in range(100):
+        await client.stub(Mail).send(number, data=bytes([number]) * 500)
+    closing = asyncio.create_task(client.close())
+    await asyncio.sleep(1)
+    for task in asyncio.all_tasks() - others:
+        task.cancel()
+    await asyncio.wait([closing])
+    await asyncio.sleep(2)
+    assert not session.closed
+    session.link.resume_reading()
+    await session.wait_closed()
+    assert len(mail.started) == 100
     await harness.close()
 
 

@@ -23,7 +23,7 @@ from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import log_counts
-from rpcfw._protocols.calls.connection import DELIVERY_STALL_S
+from rpcfw._protocols.calls.connection import DELIVERY_STALL_S, Closing
 from rpcfw._protocols.calls.keepalive import Keepalive
 from rpcfw._protocols.grpc.http2.link import Http2Link, ResetCode
 from rpcfw.transport.outflow import Outflow, PingProgress
@@ -103,7 +103,7 @@ class ClientSession(Http2Link):
         self._changed = Notifier()
         self.unread: set[int] = set()
         self._ahead_of_ping: set[int] = set()  # the part of `unread` that the answer to the ping confirms
-        self._closing: asyncio.Task[None] | None = None
+        self._closing: Closing | None = None
 
     @property
     def heard_at(self) -> float:
@@ -220,12 +220,9 @@ class ClientSession(Http2Link):
         elif self._closing is None:
             if self._timer is not None:
                 self._timer.cancel()
-            self._closing = self.loop.create_task(self._close_later(reason), context=self.context.copy())
-            self._closing.add_done_callback(lambda task: self._abort_if_cancelled(task, reason))
-
-    def _abort_if_cancelled(self, task: asyncio.Task[None], reason: str) -> None:
-        if task.cancelled() and not self.closed:  # as at the end of `asyncio.run`
-            self.abort(reason)
+            self._closing = Closing(
+                lambda: self._close_later(reason), lambda: self.abort(reason), self.context
+            )
 
     async def _close_later(self, reason: str) -> None:
         if await self.deliver() and self.allows_pings:

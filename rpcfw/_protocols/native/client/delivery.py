@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from rpcfw._core.text.logs import get_logger
-from rpcfw._protocols.calls.connection import DELIVERY_STALL_S, PooledConnection
+from rpcfw._protocols.calls.connection import DELIVERY_STALL_S, Closing, PooledConnection
 from rpcfw._protocols.native.client.requests import ClientRequests
 from rpcfw.errors import Code
 
@@ -22,7 +22,7 @@ _IDLE_S = 5.0
 class OneWayDelivery(ClientRequests):
     """The part of a client connection that delays closing for its one-way calls."""
 
-    _closing: asyncio.Task[None] | None = None
+    _closing: Closing | None = None
 
     @property
     def has_undelivered_calls(self) -> bool:
@@ -73,19 +73,22 @@ class OneWayDelivery(ClientRequests):
             if not self.has_undelivered_calls and not self._undelivered_tunnels():
                 return False
             self._stop_accepting()
-            context = self.session.context.copy()
-            self._closing = self._loop.create_task(self._close_later(reason), context=context)
-            # If the task is cancelled, as at the end of `asyncio.run`, nothing else would close the session.
-            self._closing.add_done_callback(lambda _: self.session.abort(reason))
-        return self._closing is not asyncio.current_task()
+            session = self.session
+            self._closing = Closing(
+                lambda: self._close_later(reason), lambda: session.abort(reason), session.context
+            )
+        return self._closing.task is not asyncio.current_task()
 
     async def _close_later(self, reason: str) -> None:
         if await self.deliver():
             self.session.close(reason)
+        else:
+            self.session.abort(reason)
 
     def _end_delivery(self, reason: str, error: BaseException | None) -> None:
         """Log the one-way calls that a failure of the connection may have discarded."""
         self._cancel_exit_hook()
+        self._closing = None  # it refers to this connection
         # A server that closes without an error has read everything, because unread data causes a reset.
         if error is not None and not self._is_confirmed():
             self._warn_of_loss(reason)
