@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 from rpcfw._core.call import Call, Direct, Handler
 from rpcfw._core.checks.function_bodies import is_empty
 from rpcfw._core.hints import is_protocol
-from rpcfw._core.interface import MethodSpec, Offload, ServiceSpec, blocking_of, misfit, offload_of
+from rpcfw._core.interface import MethodSpec, Offload, ServiceSpec, blocking_of, is_async, misfit, offload_of
 from rpcfw._core.interface.decorated import is_blocking_generator
 from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._core.interface.guards import unguarded
@@ -24,7 +24,7 @@ from rpcfw._core.interface.implementation.lineage import add_local_methods
 from rpcfw._core.interface.markers import Guard
 from rpcfw._server.dependencies import dependency_handler
 from rpcfw._server.executors import Executors
-from rpcfw._server.offload import thread_handler, thread_stream_handler, with_keywords
+from rpcfw._server.offload import thread_handler, thread_stream_handler, thread_upload_handler, with_keywords
 from rpcfw._server.processes.process_calls import process_handler
 from rpcfw.errors import Code, InterfaceError, RpcError
 
@@ -104,7 +104,13 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
         raise InterfaceError(f"{name}.{method.attribute}{problem}")
     call_it = with_keywords(function, method)
     streams_out = method.kind.streams_out
-    offload = _stream_offload(name, function, method) if streams_out else offload_of(method, implementation)
+    offload = _stream_offload(function, method) if streams_out else offload_of(method, implementation)
+    stream = method.stream_parameter
+    if stream and offload == "process":
+        raise InterfaceError(
+            f"{name}.{method.attribute} runs in another process, so it cannot read the stream {stream.name!r}; "
+            "run it in a thread, and move its work to a private method with @rpcfw.in_process"
+        )
     if dependencies or method.inherited.dependencies or method.marker(Guard):
         if offload == "process":
             raise InterfaceError(
@@ -114,6 +120,8 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
         return dependency_handler(
             implementation, method, dependencies, executors, in_thread=offload == "thread"
         )
+    if offload == "thread" and stream and not streams_out:
+        return thread_upload_handler(call_it, executors)
     if offload == "thread":
         return (thread_stream_handler if streams_out else thread_handler)(call_it, executors)
     if offload == "process":
@@ -125,25 +133,31 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
         return Direct(call_it)
 
     async def handle_inline(call: Call) -> Any:
-        result = call_it(*call.arguments)
+        try:
+            result = call_it(*call.arguments)
+        except TypeError as error:
+            if stream:
+                error.add_note(
+                    f"to read {stream.name!r} with `for`, decorate the method with @rpcfw.in_thread"
+                )
+            raise
         return await result if isinstance(result, Awaitable) else result
 
     return handle_inline
 
 
-def _stream_offload(name: str, function: Callable[..., Any], method: MethodSpec) -> Offload:
-    """Return where a method that returns a stream runs. Raises InterfaceError if it blocks and takes a stream."""
+def _stream_offload(function: Callable[..., Any], method: MethodSpec) -> Offload:
+    """Return where a method that returns a stream runs."""
     written, offload = blocking_of(function) or (function, "none")
     if not is_blocking_generator(written):
-        is_async_stream = inspect.isasyncgenfunction(inspect.unwrap(written))
-        # Async generators and stream arguments need the event loop, so methods with either are not offloaded. Any other
+        # Async generators need the event loop, and so do stream arguments unless they are regular iterators. Any other
         # function, such as one that returns an iterator, keeps its `offload` mode.
-        return "none" if is_async_stream or method.stream_parameter else offload
-    if method.stream_parameter:
-        raise InterfaceError(
-            f"{name}.{method.attribute} is a blocking generator, so it cannot read the stream "
-            f"{method.stream_parameter.name!r}; define it with `async def`, and call a blocking helper for each item"
-        )
+        if inspect.isasyncgenfunction(inspect.unwrap(written)) or is_async(written):
+            return "none"
+        if method.stream_parameter is None:
+            return offload
+        if not method.stream_parameter.is_blocking:
+            return "none"
     return "thread" if offload == "none" else offload
 
 

@@ -173,12 +173,12 @@ async def test_other_blocking_implementations_of_a_stream_run_in_a_thread(servic
         assert await listed(client.stub(Words).words()) == ["thread"]
 
 
-def test_a_blocking_generator_cannot_take_a_stream():
+def test_a_generator_in_another_process_cannot_take_a_stream():
     @rpcfw.service
     class Echo:
-        @rpcfw.in_thread
-        def echo(self, words: AsyncIterator[str]) -> Iterator[str]:
+        @rpcfw.in_process
+        def echo(self, words: Iterator[str]) -> Iterator[str]:
             yield from words
 
-    with pytest.raises(InterfaceError, match="cannot read the stream 'words'; define it with `async def`"):
+    with pytest.raises(InterfaceError, match="cannot read the stream 'words'; run it in a thread"):
         rpcfw.serve(Echo())

@@ -84,7 +84,8 @@ def read_method(service: str, declared: Declaration) -> MethodSpec:
             "one; merge them into a single stream whose item type is a union"
         )
     streams_out, result = _result(declared, hints)
-    _check_function(declared, streams_out, streams)
+    async_streams = [each.name for each in parameters if each.is_stream and not each.is_blocking]
+    _check_function(declared, streams_out, async_streams)
     kind = _KINDS[bool(streams), streams_out]
     _check_options(declared, kind, result)
     return MethodSpec(
@@ -163,7 +164,11 @@ def _parameter(declared: Declaration, parameter: inspect.Parameter, hints: dict[
             name,
         )
     hint = hints[name]
-    stream = _stream_of(hint)
+    is_sync = blocking_of(declared.function) is not None or not (
+        declared.abstract or is_async(declared.function)
+    )
+    blocking_stream = _stream_of(hint, [collections.abc.Iterator]) if is_sync else None
+    stream = blocking_stream or _stream_of(hint)
     default = REQUIRED if parameter.default is parameter.empty else parameter.default
     if stream and stream.cls is collections.abc.AsyncGenerator:
         raise declared.fault(
@@ -174,7 +179,14 @@ def _parameter(declared: Declaration, parameter: inspect.Parameter, hints: dict[
             raise declared.fault(f"a stream parameter cannot have a default value, got {default!r}", name)
         _check_stream_metadata(f"{declared.owner}.{declared.attribute}, parameter {name!r}", hint)
         hint = _item(declared, stream, name)
-    return Parameter(name, hint, default, stream is not None, parameter.kind is parameter.KEYWORD_ONLY)
+    return Parameter(
+        name,
+        hint,
+        default,
+        stream is not None,
+        parameter.kind is parameter.KEYWORD_ONLY,
+        blocking_stream is not None,
+    )
 
 
 def _result(declared: Declaration, hints: dict[str, Any]) -> tuple[bool, Any]:
@@ -192,10 +204,10 @@ def _result(declared: Declaration, hints: dict[str, Any]) -> tuple[bool, Any]:
     return True, _item(declared, stream)
 
 
-def _stream_of(hint: object) -> Node | None:
+def _stream_of(hint: object, classes: collections.abc.Sequence[type] = _STREAMS) -> Node | None:
     """Return the node of a stream type, or None for any other type. An alias does not declare a stream."""
     node = node_of(hint)
-    if node.cls not in _STREAMS:
+    if node.cls not in classes:
         return None
     # Only `Annotated` has `outer_notes`, so this unwraps `Annotated[AsyncIterator[int], ...]` once. If the result still
     # wraps another type, it is an alias or a NewType, which does not declare a stream.

@@ -62,6 +62,8 @@ class Parameter:
     default: Any = REQUIRED
     is_stream: bool = False
     keyword_only: bool = False
+    is_blocking: bool = dataclasses.field(default=False, repr=False)
+    """Whether the method annotates this stream as a regular iterator, and so must read it in a thread."""
 
 
 class Inherited(NamedTuple):

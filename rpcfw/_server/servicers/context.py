@@ -13,7 +13,7 @@ import itertools
 import math
 import threading
 import types
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, NoReturn, Self
 
 from google.rpc import status_pb2
@@ -29,6 +29,7 @@ from rpcfw._protocols.grpc.server.metadata import _pairs
 from rpcfw._protocols.grpc.status import error_with_details
 from rpcfw._protocols.http.errors import EXECUTED
 from rpcfw._protocols.http.headers import RESERVED_METADATA
+from rpcfw._server.uploads import LoopBridge
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
@@ -134,7 +135,7 @@ class ServicerContext:
         self._first_abort: tuple[Any, str, Any] | None = None  # its code, details and trailers
         self._read_error: RpcError | None = None
         self._callbacks: list[Callable[[], object]] = []
-        self._waiting: set[Any] = set()  # the futures that threads are blocked on in `_wait`
+        self._bridge = LoopBridge(grpc.RpcError)
         self._is_done = self._is_cancelled = False
         # Whether the handler is sync, and so expects the behavior of grpcio's sync server.
         self._is_blocking = False
@@ -228,7 +229,7 @@ class ServicerContext:
 
     def _blocking_requests(self) -> Iterator[Any]:
         try:
-            while (request := self._wait(self._next_request(None))) is not None:
+            while (request := self._bridge.wait(self._next_request(None))) is not None:
                 yield request
         except RpcError as error:
             raise self._grpc.RpcError(error.message) from error
@@ -247,7 +248,7 @@ class ServicerContext:
         if threading.get_ident() == self._loop_thread_id:
             # An async method awaits the result. A sync method is in another thread, and blocks below.
             return send()
-        self._wait(send())
+        self._bridge.wait(send())
         return None
 
     def _add_metadata(self, part: Part, pairs: list[Any]) -> None:
@@ -337,27 +338,11 @@ class ServicerContext:
     def _interrupt_later(self) -> None:
         self._loop.call_later(_UNWIND_S, self._interrupted.cancel)
 
-    def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
-        """Run a coroutine on the event loop from another thread. Raises `grpc.RpcError` if the call ends first."""
-        future = asyncio.run_coroutine_threadsafe(work, self._loop)
-        self._waiting.add(future)
-        try:
-            if self._is_done:
-                future.cancel()
-            return future.result()
-        except Exception:
-            if future.cancelled():
-                raise self._grpc.RpcError("the call has ended") from None
-            raise
-        finally:
-            self._waiting.discard(future)
-
     def _end(self, *, is_cancelled: bool) -> None:
-        """Wake the threads that are blocked in `_wait`, and run the callbacks."""
+        """Wake the threads that wait for the event loop, and run the callbacks."""
         self._is_done = True
         self._is_cancelled = is_cancelled
-        for future in [*self._waiting]:
-            future.cancel()
+        self._bridge.close()
         # Use the loop's default executor, because all threads of the server's pool may be waiting for a callback.
         if self._callbacks and self._is_blocking:
             self._loop.run_in_executor(None, self._variables.copy().run, self._run_callbacks)

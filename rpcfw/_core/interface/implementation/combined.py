@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from types import FunctionType, MethodType
 from typing import Annotated, Any
 
@@ -61,7 +61,7 @@ def offload_of(method: MethodSpec, implementation: Any) -> Offload:
     """Return whether a method runs on the event loop, in a thread or in another process.
 
     The implementation's `offload` option takes precedence over the interface's. If neither is set, a sync method that
-    does not return a stream runs in a thread, because it may block.
+    is unary or takes a regular iterator runs in a thread, because it may block.
     """
     function = _unbound_method(implementation, method.attribute)
     blocking = blocking_of(function)
@@ -74,6 +74,8 @@ def offload_of(method: MethodSpec, implementation: Any) -> Offload:
         return "none"
     # `method.offload` is also "none" if an abstract method sets no option, so "none" is treated as unset here.
     declared = method.inherited.offload or (method.offload if method.offload != "none" else None)
+    if method.stream_parameter and method.stream_parameter.is_blocking:
+        return declared or "thread"
     return declared or default_offload(function, method.kind)
 
 
@@ -585,6 +587,8 @@ def _parameters(
                 logger.warning("%s: an override drops the constraints; repeat them if you need them", where)
             if hint is not Any:
                 redeclared.add(name)
+            if sent.is_stream and each.runs and node_of(hint).cls in (Iterator, Iterable):
+                parameters[name] = dataclasses.replace(parameters[name], is_blocking=True)
         if not each.is_overridden:
             _report_result(method, each.where, each.hint("return", cls, declared))
     return tuple(parameters.values())

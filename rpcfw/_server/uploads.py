@@ -1,0 +1,92 @@
+"""Lets a sync method read its client stream from a thread, and wakes that thread when the call ends."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterable, Callable, Coroutine
+from concurrent.futures import Future
+from typing import Any, Self
+
+from rpcfw._core.call import Call
+from rpcfw._core.items import aclosing
+from rpcfw.errors import Code, RpcError
+
+_END = object()
+
+
+class LoopBridge:
+    """Runs coroutines on a call's event loop for other threads. `new_error` creates the error of an ended call."""
+
+    def __init__(self, new_error: Callable[[str], Exception]) -> None:
+        self._new_error = new_error
+        self._loop = asyncio.get_running_loop()
+        self._waiting: set[Future[Any]] = set()
+        self._is_closed = False
+
+    def wait(self, work: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine on the event loop, and return its result."""
+        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+        self._waiting.add(future)
+        try:
+            if self._is_closed:
+                future.cancel()
+            return future.result()
+        except Exception:
+            if future.cancelled():
+                raise self._new_error("the call has ended") from None
+            raise
+        finally:
+            self._waiting.discard(future)
+
+    def close(self) -> None:
+        """Wake the waiting threads, and fail all later waits."""
+        self._is_closed = True
+        for future in [*self._waiting]:
+            future.cancel()
+
+
+class _Upload:
+    """The stream argument of a method that runs in a thread.
+
+    It is also an async iterator, because the method may pass it to a coroutine that it returns.
+    """
+
+    def __init__(self, items: AsyncIterable[Any], bridge: LoopBridge) -> None:
+        self._items, self._bridge = aiter(items), bridge
+        self._is_simulated = getattr(asyncio.get_running_loop(), "is_simulated", False)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        if self._is_simulated:  # the wait would deadlock
+            raise RuntimeError("a simulation has no threads, so use `async def` to read a stream in it")
+        item = self._bridge.wait(self._read())
+        if item is _END:
+            raise StopIteration
+        return item
+
+    async def _read(self) -> Any:
+        return await anext(self._items, _END)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        return await anext(self._items)
+
+    async def aclose(self) -> None:
+        """Close the stream."""
+        async with aclosing(self._items):
+            pass
+
+
+def thread_arguments(call: Call) -> tuple[list[Any], Callable[[], None] | None]:
+    """Return a call's arguments for a thread, and the function that interrupts the thread's reads, if any."""
+    arguments = [*call.arguments]
+    for index, parameter in enumerate(call.method.parameters):
+        if parameter.is_stream:
+            bridge = LoopBridge(lambda message: RpcError(Code.CANCELLED, message))
+            arguments[index] = _Upload(arguments[index], bridge)
+            return arguments, bridge.close
+    return arguments, None
