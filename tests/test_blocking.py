@@ -538,7 +538,7 @@ def in_child(action):
 
 def keep_locked(items):  # as when the client's thread stops while it adds an item
     next(items)
-    thread = threading.Thread(target=keep(items.gi_frame.f_locals["pipe"])._changed.acquire)
+    thread = threading.Thread(target=keep(items.gi_frame.f_locals["pipe"])._news.acquire, args=[False])
     thread.start()
     thread.join()
 """

@@ -38,6 +38,7 @@ from rpcfw._core.checks.arguments import (
     explains_names,
     shown,
 )
+from rpcfw._core.checks.async_only import async_only
 from rpcfw._core.checks.scopes import inside_only_for
 from rpcfw._core.endpoint import SCHEMES, Endpoint, plain_url
 from rpcfw._core.interface import spec_of
@@ -64,6 +65,7 @@ DEFAULT_TIMEOUT_S = 10.0
 _CANCELLED_CLOSE_S = 5.0
 
 
+@async_only("connect")
 class Client(ReplicationAware, PinAware):
     """An async client for one or more endpoints, or for the servers listed in a registry.
 

@@ -30,42 +30,45 @@ class Pipe:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop, self._pid = loop, os.getpid()
         self._items: deque[Any] = deque()
-        self._changed = threading.Condition()
+        # Released when there is news. The loop must never wait for a lock of the consumer, which a signal handler may
+        # have interrupted to make a call.
+        self._news = threading.Lock()
         self._ended = False
         self._room = asyncio.Event()
 
     async def fill(self, items: AsyncIterator[Any]) -> None:
         """Copy items from an async iterator into the queue, waiting while it is full. Runs on the event loop."""
         async for item in items:
-            with self._changed:
-                self._items.append(item)
-                full = len(self._items) >= _PREFETCHED_ITEMS
-                self._changed.notify()
-            if full:
+            self._items.append(item)
+            is_full = len(self._items) >= _PREFETCHED_ITEMS
+            self._notify()
+            if is_full:
                 self._room.clear()
                 await self._room.wait()
 
     def end(self) -> None:
         """Signal that no more items will be queued, so that `drain()` can finish. Can be called from any thread."""
-        if self._has_lost_thread():
-            return
-        with self._changed:
+        if not self._has_lost_thread():
             self._ended = True
-            self._changed.notify()
+            self._notify()
+
+    def _notify(self) -> None:
+        if self._news.locked():
+            with contextlib.suppress(RuntimeError):  # another thread has just released it
+                self._news.release()
 
     def drain(self) -> Iterator[Any]:
         """Yield queued items in the consuming thread, blocking while the queue is empty, until `end()` is called."""
         while not self._has_lost_thread():
-            with self._changed:
-                while not self._items and not self._ended:
-                    self._changed.wait()
-                items, self._items = self._items, deque()
-            if not items:
+            has_ended = self._ended  # read it first, because the last items precede it
+            if items := [self._items.popleft() for _ in range(len(self._items))]:
+                with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits for space
+                    self._loop.call_soon_threadsafe(self._room.set)
+                yield from items
+            elif has_ended:
                 return
-            with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits for space
-                self._loop.call_soon_threadsafe(self._room.set)
-            yield from items
-        # The loop's thread is gone and may have left the lock held, so read the remaining items without the lock.
+            else:
+                self._news.acquire()
         yield from self._items
         if not self._ended:
             message = (
@@ -74,7 +77,7 @@ class Pipe:
             raise RpcError(Code.FAILED_PRECONDITION, message)
 
     def _has_lost_thread(self) -> bool:
-        """Return whether the event loop's thread no longer runs in this process. It may still hold the lock."""
+        """Return whether the event loop's thread no longer runs in this process."""
         return self._is_finalizing() or self._pid != os.getpid()
 
 

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import MappingProxyType, TracebackType
 from typing import Protocol, Self, runtime_checkable
 
+from rpcfw._core.checks.async_only import async_only
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
 from rpcfw._core.interface import ServiceSpec
 from rpcfw._core.runtime.clock import wall_clock
@@ -64,6 +65,7 @@ class HostAddressSource(Protocol):
         ...
 
 
+@async_only("register")
 class ServiceRegistration:
     """An async context manager that keeps all services of a server registered in one registry.
 
@@ -381,7 +383,7 @@ def register(
     if not isinstance(server, ListeningServer):
         raise TypeError(
             f"{server!r} is not a server; pass the result of `rpcfw.serve()`, as in `async with rpcfw.serve(...) as "
-            "server, rpcfw.register(server, registry)`"
+            "server, rpcfw.register(server, registry)`, or use rpcfw.blocking.register() for a blocking server"
         )
     _check_types(weight, labels)
     if weight is not None and weight < 0:

@@ -21,6 +21,7 @@ from rpcfw._core.checks.arguments import (
     check_objects,
     explains_names,
 )
+from rpcfw._core.checks.async_only import async_only
 from rpcfw._core.checks.capabilities import inherits
 from rpcfw._core.checks.scopes import inside_only_for
 from rpcfw._core.endpoint import DEFAULT_LISTEN, LOCAL_URL, Endpoint
@@ -82,6 +83,7 @@ def configured(limits: Limits, middleware: Sequence[Middleware]) -> tuple[Limits
     return overrides[-1](limits, middleware) if overrides else (limits, middleware)
 
 
+@async_only("serve")
 class Server:
     """A server that exposes service implementations on one or more endpoints.
 

@@ -44,7 +44,7 @@ def is_hung_up(link: Link) -> bool:
     sock = link.get_extra_info("socket")
     if sock is None:  # a link within this process
         return False
-    if sys.platform == "win32":
+    if sys.platform == "win32" or not hasattr(select, "poll"):  # eventlet removes it
         return _is_at_end(sock.fileno())
     poll = select.poll()
     poll.register(sock.fileno(), _HANG_UP_EVENTS)
@@ -52,7 +52,7 @@ def is_hung_up(link: Link) -> bool:
 
 
 def _is_at_end(descriptor: int) -> bool:
-    """Return whether the next read would report the end of the connection. Windows has no `poll`."""
+    """Return whether the next read would report the end of the connection, without using `poll`."""
     borrowed = socket.socket(fileno=descriptor)
     try:
         return bool(select.select([borrowed], [], [], 0)[0]) and not borrowed.recv(1, socket.MSG_PEEK)

@@ -1,11 +1,13 @@
 """The blocking client and server in programs that patch the standard library, set a loop policy or fork."""
 
 import asyncio
+import ctypes
 import socket
 import subprocess
 import sys
 import textwrap
 import time
+from collections.abc import Iterator
 from unittest import mock
 
 import pytest
@@ -18,16 +20,33 @@ class Adder:
     def add(self, left: int, right: int) -> int:
         return left + right
 
+    async def hang(self) -> None:
+        await asyncio.Event().wait()
 
+    @rpcfw.in_thread
+    def count(self, last: int) -> Iterator[int]:
+        yield from range(last)
+
+
+EVENTLET = """
+import logging, warnings
+with warnings.catch_warnings(action="ignore"):
+    import eventlet
+logging.disable()  # it logs the objects that it cannot patch
+eventlet.monkey_patch()
+logging.disable(logging.NOTSET)
+"""
 GEVENT = "from gevent import monkey; monkey.patch_all()"
 PRELUDE = """
-import asyncio, os, sys
+import asyncio, os, sys, typing
 import rpcfw.blocking
 
 @rpcfw.service("tests.Adder")
 class Adder:
     def add(self, left: int, right: int) -> int:
         return left + right
+
+    def count(self, last: int) -> typing.AsyncIterator[int]: ...
 
 URL = sys.argv[1]
 
@@ -55,9 +74,39 @@ def run(port, program, *, first="", host="localhost"):
 
 
 @pytest.mark.slow
-def test_a_client_uses_uvloop_where_it_is_available(port):
-    expected = "asyncio" if sys.platform == "win32" else "uvloop"
-    assert run(port, "print(type(call()).__module__)").startswith(expected)
+def test_a_client_runs_the_loop_of_asyncio(port):
+    assert run(port, "print(type(call()).__module__)").startswith("asyncio")
+
+
+@pytest.mark.posix(reason="uvloop")
+def test_timeouts_hold_on_the_loop_from_a_factory(port):
+    import uvloop
+
+    with rpcfw.blocking.connect(f"tcp://127.0.0.1:{port}", loop_factory=uvloop.new_event_loop) as client:
+        assert isinstance(client.loop(), uvloop.Loop)
+        stub = client.stub(Adder)
+        with pytest.raises(rpcfw.RpcError, match="DEADLINE_EXCEEDED"):
+            stub.with_options(timeout_s=0.01).hang()
+        # The loop's thread wakes up, and then waits for the GIL. Its clock must not be behind for the next call.
+        client.loop().call_soon_threadsafe(int)
+        ctypes.PyDLL(None).usleep(300_000)
+        before = time.monotonic()
+        assert client.run(loop_time) > before - 0.002
+
+
+async def loop_time():
+    return asyncio.get_running_loop().time()
+
+
+@pytest.mark.parametrize(
+    ("factory", "fix"), [("uvloop", "must be a function"), (dict, "must return an event loop")]
+)
+def test_an_invalid_loop_factory_is_rejected(factory, fix):
+    with (
+        pytest.raises(TypeError, match=fix),
+        rpcfw.blocking.connect("tcp://127.0.0.1:1", loop_factory=factory) as client,
+    ):
+        client.loop()
 
 
 def test_a_client_works_without_uvloop(port, monkeypatch):
@@ -182,8 +231,6 @@ def test_a_client_works_with_closed_standard_input(port, before):
 @pytest.mark.posix(reason="fork")
 def test_the_child_of_a_daemon_keeps_its_files(port):
     program = """
-        import types
-        sys.modules["daemon"] = types.ModuleType("daemon")  # stands in for python-daemon
         call()
         os.closerange(3, 256)
         descriptors = [os.open(os.devnull, os.O_WRONLY) for _ in range(20)]
@@ -229,52 +276,106 @@ def test_a_thread_can_make_the_first_call_after_the_main_thread_has_ended(port):
     run(port, program, host="127.0.0.1")
 
 
+@pytest.mark.slow
+@pytest.mark.posix(reason="setitimer")
+@pytest.mark.parametrize("work", ["stub.add(1, 1)", "sum(stub.count(50))"])
+def test_a_signal_handler_can_call_a_busy_client(port, work):
+    program = f"""
+        import signal
+        results = []
+        def handle(*_):
+            results.append(stub.add(1, 2))
+            signal.setitimer(signal.ITIMER_REAL, 0.0003)
+        with rpcfw.blocking.connect(URL) as client:
+            stub = client.stub(Adder)
+            signal.signal(signal.SIGALRM, handle)
+            signal.setitimer(signal.ITIMER_REAL, 0.0001)  # while the first call starts the client's thread
+            while len(results) < 500:
+                {work}
+            signal.signal(signal.SIGALRM, signal.SIG_IGN)
+        assert set(results) == {{3}}
+    """
+    run(port, program, host="127.0.0.1")
+
+
+@pytest.mark.integration
+@pytest.mark.posix(reason="greenlets cannot patch the event loop of Windows")
+@pytest.mark.parametrize("patch", [GEVENT, EVENTLET], ids=["gevent", "eventlet"])
+class TestGreenlets:
+    def test_greenlets_share_a_client(self, port, patch):
+        program = """
+            from concurrent.futures import ThreadPoolExecutor
+            with rpcfw.blocking.connect(URL) as client, ThreadPoolExecutor(3) as pool:
+                stub = client.stub(Adder)
+                print([*pool.map(lambda number: stub.add(number, 1), range(3))])
+        """
+        assert run(port, program, first=patch) == "[1, 2, 3]"
+
+    def test_other_greenlets_never_see_the_loop(self, port, patch):
+        program = """
+            import threading, time
+            seen = set()
+            def pausing(handler):
+                async def pause(call):
+                    task = asyncio.current_task()
+                    time.sleep(0.01)  # switches greenlets in the middle of a task
+                    assert asyncio.current_task() is task
+                    return await handler(call)
+                return pause
+            def work():
+                with rpcfw.blocking.connect(URL, middleware=[pausing]) as client:
+                    for _ in range(3):
+                        seen.add(client.stub(Adder).add(1, 2))
+            threads = [threading.Thread(target=work) for _ in range(3)]
+            for thread in threads:
+                thread.start()
+            while any(thread.is_alive() for thread in threads):
+                seen.add(asyncio._get_running_loop())
+                time.sleep(0.001)
+            assert seen == {3, None}, seen
+        """
+        run(port, program, first=patch)
+
+    def test_closing_one_client_leaves_the_stream_of_another_open(self, port, patch):
+        program = """
+            with rpcfw.blocking.connect(URL) as first:
+                first.loop()
+                with rpcfw.blocking.connect(URL) as second:
+                    second.stub(Adder).add(1, 2)
+                    items = first.stub(Adder).count(2000)
+                    next(items)
+                print(len([*items]))
+        """
+        assert run(port, program, first=patch) == "1999"
+
+    def test_a_server_and_a_client_run_in_one_process(self, port, patch):
+        program = """
+            class Working(Adder):
+                async def count(self, last):
+                    yield last
+            with rpcfw.blocking.serve(Working(), listen="tcp://127.0.0.1:0") as server:
+                URL = str(server.endpoint)
+                call()
+        """
+        run(port, program, first=patch)
+
+
 @pytest.mark.integration
 @pytest.mark.posix(reason="gevent cannot patch the event loop of Windows")
-class TestGevent:
-    def test_greenlets_share_a_client(self, port):
-        program = """
-            import gevent.pool
-            with rpcfw.blocking.connect(URL) as client:
-                stub = client.stub(Adder)
-                print(gevent.pool.Pool().map(lambda number: stub.add(number, 1), range(3)))
-        """
-        assert run(port, program, first=GEVENT) == "[1, 2, 3]"
-
-    def test_only_one_of_the_clients_that_start_together_is_accepted(self, port):
-        program = """
-            import gevent
-            def try_call():
-                try:
-                    call()
-                except RuntimeError as error:
-                    print(error)
-            gevent.joinall([gevent.spawn(try_call) for _ in range(3)])
-            call()
-        """
-        assert run(port, program, first=GEVENT).count("only one event loop") == 2
-
-    def test_importing_gevent_does_not_change_the_loop(self, port):
-        assert run(port, "print(type(call()).__module__)", first="import gevent.monkey") == "uvloop"
-
-    def test_a_server_answers_and_stops(self, port):
-        program = f"""
-            import subprocess
-            with rpcfw.blocking.serve(Adder(), listen="tcp://127.0.0.1:0") as server:
-                subprocess.run([sys.executable, "-c", {PRELUDE + "call()"!r}, str(server.endpoint)], check=True)
-        """
-        run(port, program, first=GEVENT)
-
-    @pytest.mark.parametrize("second", ["call()", "rpcfw.blocking.serve(Adder()).start()"])
-    def test_a_second_event_loop_is_rejected(self, port, second):
-        program = f"""
-            with rpcfw.blocking.connect(URL) as client:
-                client.loop()
-                try:
-                    {second}
-                except RuntimeError as error:
-                    print(error)
-                assert client.stub(Adder).add(1, 2) == 3
-            call()
-        """
-        assert "only one event loop" in run(port, program, first=GEVENT)
+@pytest.mark.parametrize(
+    ("patches", "factory", "fix"),
+    [
+        ("thread=False", "None", "patch threads too"),
+        ("select=False", "None", "patch select too"),
+        ("", "uvloop.new_event_loop", "remove the loop_factory argument"),
+    ],
+)
+def test_a_gevent_setup_that_would_hang_is_rejected(port, patches, factory, fix):
+    program = f"""
+        import uvloop
+        try:
+            rpcfw.blocking.connect(URL, loop_factory={factory}).stub(Adder).add(1, 2)
+        except RuntimeError as error:
+            print(error)
+    """
+    assert fix in run(port, program, first=f"from gevent import monkey; monkey.patch_all({patches})")

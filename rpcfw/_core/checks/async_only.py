@@ -1,0 +1,37 @@
+"""Makes a plain `with` statement on an async context manager name its blocking counterpart."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import NoReturn, TypeVar
+
+C = TypeVar("C", bound=type)
+
+# `with` looks this name up first. With both names, the class would count as an `AbstractContextManager`.
+_FIRST_LOOKUP = "__exit__" if sys.version_info >= (3, 14) else "__enter__"
+
+
+class _RequiresAsyncWith(TypeError, AttributeError):
+    """The TypeError that `with` raises. It is also an AttributeError, so that `hasattr` returns False."""
+
+
+class _Missing:
+    def __init__(self, message: str) -> None:
+        self._message = message
+
+    def __get__(self, instance: object, owner: type) -> NoReturn:
+        raise _RequiresAsyncWith(self._message)
+
+
+def async_only(function: str) -> Callable[[C], C]:
+    """Return a decorator for the class that `rpcfw.<function>` returns."""
+
+    def decorate(cls: C) -> C:
+        message = (
+            f"rpcfw.{function}() requires `async with`; without asyncio, use rpcfw.blocking.{function}()"
+        )
+        setattr(cls, _FIRST_LOOKUP, _Missing(message))
+        return cls
+
+    return decorate
