@@ -68,6 +68,7 @@ nav:
       - guide/streaming.md
       - guide/middleware.md
       - guide/threads-and-processes.md
+      - guide/without-asyncio.md
       - guide/service-authentication.md
       - guide/background-work.md
       - guide/references.md

@@ -29,7 +29,7 @@ _QUICK = {
     "testing.md",
 }
 """The pages that `make test` runs. The others start many processes or simulate for long, and are slow tests."""
-_INTEGRATION = {"events.md", "observability.md", "web-frameworks.md"}
+_INTEGRATION = {"events.md", "observability.md", "web-frameworks.md", "without-asyncio.md"}
 """The pages that run curl, gunicorn, Node or Redis."""
 
 
