@@ -65,6 +65,7 @@ _OURS = (
     "ours.orders:memory",
     "ours.orders:asyncio",
     "ours.blocking",
+    "ours.blocking_uvloop",
     "ours.everything",
     "ours.oneway:udp",
     "ours.oneway:tcp",

@@ -18,7 +18,7 @@ from benchmarks.tables import Table, number, times
 _MARKED = re.compile(r"<!-- ([\w -]+) -->\n.*?<!-- end of \1 -->", re.DOTALL)
 _WELL_KNOWN = ("grpc.aio", "FastAPI", "Pyro5")
 _PROTOCOLS = "![Each protocol beside the fastest other library](../images/benchmark-protocols.svg)"
-BLOCKING_CLIENTS = ("rpcfw, blocking stub", "Pyro5", "thriftpy2")
+BLOCKING_CLIENTS = ("rpcfw, blocking stub", "rpcfw, blocking stub on uvloop", "Pyro5", "thriftpy2")
 STARTED_SERVERS = (
     "rpcfw, rpcfw.serve",
     "rpcfw, rpcfw run",

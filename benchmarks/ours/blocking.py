@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
+from collections.abc import Callable
 
 import rpcfw.blocking
 from benchmarks.drive import keep_threads_busy
@@ -18,9 +20,10 @@ class Blocking(Variant):
     name = "rpcfw, blocking stub"
     setting = "`rpcfw.blocking.connect` in place of the async client"
     depths = (1,)
+    loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None
 
     def measure(self, address: str, task: Task) -> Sample:
-        with rpcfw.blocking.connect(address) as client:
+        with rpcfw.blocking.connect(address, loop_factory=self.loop_factory) as client:
             call = functools.partial(client.stub(Orders).get_order, ORDER_NUMBER)
             assert call().id == ORDER_NUMBER
             return keep_threads_busy([call], task.seconds)

@@ -58,9 +58,9 @@ def test_the_tables_for_scripts_name_existing_subjects():
 
 def test_blocking_calls_are_compared_with_pyro5_and_an_unmeasured_table_is_kept(tmp_path):
     results = made_up(
-        {(CALL, 1, name): [us] for name, us in zip(BLOCKING_CLIENTS, (150, 200, 100), strict=True)}
+        {(CALL, 1, name): [us] for name, us in zip(BLOCKING_CLIENTS, (150, 130, 200, 100), strict=True)}
     )
-    for cell, cpu_us in zip(results.cells, (120, 100, 50), strict=True):
+    for cell, cpu_us in zip(results.cells, (120, 110, 100, 50), strict=True):
         cell.rounds[0].client_cpu_us = cpu_us
     section = "<!-- scripts: {0} -->\nold\n<!-- end of scripts: {0} -->\n".format
     page = tmp_path / "page.md"
