@@ -24,12 +24,12 @@ from rpcfw._core.metadata import grouped, parts_of
 from rpcfw._core.response_changes import Part, record_change
 from rpcfw._core.results import context_of
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.uploads import LoopBridge
 from rpcfw._protocols.grpc.server.calls import GrpcCall
 from rpcfw._protocols.grpc.server.metadata import _pairs
 from rpcfw._protocols.grpc.status import error_with_details
 from rpcfw._protocols.http.errors import EXECUTED
 from rpcfw._protocols.http.headers import RESERVED_METADATA
-from rpcfw._server.uploads import LoopBridge
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
