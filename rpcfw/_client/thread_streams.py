@@ -5,6 +5,7 @@ The blocking client uses these helpers, because its event loop runs in a separat
 
 from __future__ import annotations
 
+import _queue
 import asyncio
 import contextlib
 import inspect
@@ -16,6 +17,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Any
 
+from rpcfw._core.runtime.greenlets import threads_are_greenlets
 from rpcfw.errors import Code, RpcError
 
 _PREFETCHED_ITEMS = 256
@@ -31,7 +33,7 @@ class Pipe:
         self._loop, self._pid = loop, os.getpid()
         self._items: deque[Any] = deque()
         # Released when there is news. The loop must never wait for a lock of the consumer, which a signal handler may
-        # have interrupted to make a call.
+        # have interrupted to make a call. The lock starts released, which only costs the consumer one extra check.
         self._news = threading.Lock()
         self._ended = False
         self._room = asyncio.Event()
@@ -100,8 +102,10 @@ class Feed:
         self._items = iter(items)
         # Keep stdin alive, because Python aborts if it closes stdin at exit while a thread is reading it.
         self._stdin = sys.stdin, sys.__stdin__
+        # gevent patches `queue.SimpleQueue` even if it leaves threads alone, and its version fails between them.
+        new_queue = queue.SimpleQueue if threads_are_greenlets() else _queue.SimpleQueue
         self._requests: queue.SimpleQueue[tuple[asyncio.AbstractEventLoop, asyncio.Future[Any]] | None] = (
-            queue.SimpleQueue()
+            new_queue()
         )
         has_python_next = inspect.isfunction(getattr(type(self._items), "__next__", None))
         self.is_callers = not (in_thread or has_python_next or hasattr(items, "fileno"))

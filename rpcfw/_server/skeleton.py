@@ -138,7 +138,8 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
         except TypeError as error:
             if stream:
                 error.add_note(
-                    f"to read {stream.name!r} with `for`, decorate the method with @rpcfw.in_thread"
+                    f"to read {stream.name!r} with `for`, annotate it as Iterator[...], "
+                    "or decorate the method with @rpcfw.in_thread"
                 )
             raise
         return await result if isinstance(result, Awaitable) else result

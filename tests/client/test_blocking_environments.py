@@ -23,6 +23,9 @@ class Adder:
     async def hang(self) -> None:
         await asyncio.Event().wait()
 
+    def total(self, numbers: Iterator[int]) -> int:
+        return sum(numbers)
+
     @rpcfw.in_thread
     def count(self, last: int) -> Iterator[int]:
         yield from range(last)
@@ -45,6 +48,9 @@ import rpcfw.blocking
 class Adder:
     def add(self, left: int, right: int) -> int:
         return left + right
+
+    async def total(self, numbers: typing.AsyncIterator[int]) -> int:
+        return 0
 
     def count(self, last: int) -> typing.AsyncIterator[int]: ...
 
@@ -379,3 +385,14 @@ def test_a_gevent_setup_that_would_hang_is_rejected(port, patches, factory, fix)
             print(error)
     """
     assert fix in run(port, program, first=f"from gevent import monkey; monkey.patch_all({patches})")
+
+
+@pytest.mark.integration
+@pytest.mark.posix(reason="gevent cannot patch the event loop of Windows")
+def test_an_upload_works_with_the_patches_of_grequests(port):
+    program = """
+        with rpcfw.blocking.connect(URL) as client:
+            print(client.stub(Adder).total(range(5)))
+    """
+    patch = "from gevent import monkey; monkey.patch_all(thread=False, select=False)"
+    assert run(port, program, first=patch, host="127.0.0.1") == "10"

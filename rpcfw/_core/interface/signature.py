@@ -259,7 +259,10 @@ def _check_function(declared: Declaration, streams_out: bool, streams_in: list[s
             "AsyncIterator[...]`"
         )
     if streams_in and not streams_out and not is_async(function):
-        raise declared.fault("a method that takes a stream must be defined with `async def`", streams_in[0])
+        raise declared.fault(
+            "a method that takes a stream must be defined with `async def`, or annotate it as Iterator[...]",
+            streams_in[0],
+        )
 
 
 def _check_options(declared: Declaration, kind: CallKind, result: Any) -> None:

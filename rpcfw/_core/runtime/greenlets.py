@@ -62,6 +62,7 @@ def isolate_greenlet() -> None:
         setattr(main, _STATE, _AsyncioState())
         # A loop can lose control anywhere, for example while it waits for a lock, so every switch must be seen.
         greenlet.settrace(functools.partial(_on_switch, greenlet.gettrace()))
+    # Until now, this greenlet has shared the state of the main one. Put that away, and switch to an empty state.
     _state_of(current).save()
     setattr(current, _STATE, _AsyncioState())
     _state_of(current).restore()
