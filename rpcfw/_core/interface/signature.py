@@ -260,7 +260,7 @@ def _check_function(declared: Declaration, streams_out: bool, streams_in: list[s
         )
     if streams_in and not streams_out and not is_async(function):
         raise declared.fault(
-            "a method that takes a stream must be defined with `async def`, or annotate it as Iterator[...]",
+            "a method that takes a stream must be defined with `async def`, or read an Iterator[...]",
             streams_in[0],
         )
 

@@ -419,8 +419,8 @@ MISTAKES = {
         class Shop:
             def watch(self, items: AsyncIterator[int]) -> int: ...
         """,
-        "Shop.watch, parameter 'items': a method that takes a stream must be defined with `async def`, or annotate it "
-        "as Iterator[...]",
+        "Shop.watch, parameter 'items': a method that takes a stream must be defined with `async def`, or read an "
+        "Iterator[...]",
     ),
     "an Awaitable as the result": (
         """
