@@ -65,8 +65,8 @@ class Reader:
     def _read(self, numbers):
         try:
             for number in numbers:
-                self.has_read.set()
                 yield number
+                self.has_read.set()  # not earlier, because a generator that is suspended is closed instead
         except RpcError:
             self.has_failed.set()
             raise
