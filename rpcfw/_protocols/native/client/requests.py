@@ -159,9 +159,11 @@ class ClientRequests(PendingCalls):
             if extra <= 0:
                 raise deadline_passed(call)
         self._check_size(codec, body)
-        return await self._send(call, codec, (flags, method, extra), body)
+        return await self._send(call, codec, (flags, method, extra), body, now)
 
-    async def _send(self, call: Call, codec: MethodCodec, header: tuple[int, int, int], body: Encoded) -> Any:
+    async def _send(
+        self, call: Call, codec: MethodCodec, header: tuple[int, int, int], body: Encoded, now: float
+    ) -> Any:
         """Write a request to the connection, including large and streaming requests, and wait for its result."""
         flags, method, extra = header
         # `_send_references` calls this method again, with the flag set.
@@ -179,8 +181,8 @@ class ClientRequests(PendingCalls):
             if writer.is_sending(stream):
                 await self._until_sent(call, codec, stream)
             else:
-                self._idle_since = self._one_way_sent_at = self.clock()
-                self._unconfirmed_streams = self.next_stream
+                self._idle_since = self._one_way_sent_at = now
+                self._unconfirmed_streams = stream + 1
             return None
         if not codec.is_unary:
             return await self._streams.call(call, codec, stream, header, body)
@@ -204,7 +206,7 @@ class ClientRequests(PendingCalls):
         # the objects after the delay, which stays 0 unless a retry may follow.
         release_after, delay_s = codecs.keep_last(), 0.0
         try:
-            result = await self._send(call, codec, header, body)
+            result = await self._send(call, codec, header, body, self.clock())
             # A streamed reply can still fail after this method returns, so delay the cleanup again when it ends.
             if stream in self._pending:
                 codecs.keep_last_after(self._pending[stream][0], lambda end: self._retry_wait_s(call, end))
