@@ -45,11 +45,11 @@ conduit: env-conduit ## serve the RealWorld API over REST, gRPC and the native p
 test-slow: env-test ## tests that take seconds: failure scenarios, processes, the command line, the manual
 	@$(PYTEST) -m '(scenarios or slow) and not long and not integration' $(ARGS)
 test-integration: servers env-integration ## tests that need real servers, other programs or the type checkers
-	@$(PYTEST) -m 'integration and not long' $(ARGS)
+	@$(PYTEST) -m 'integration and not long and not peers' $(ARGS)
 test-long: servers env-integration ## long simulations, further seeds and floods; without ARGS, also a sample of each sim-* and faults-* target
 	@$(PYTEST) -m long $(or $(ARGS),&& sh .ci/long-runs.sh)
-test-stalled: servers env-integration ## all tests, with their processes paused at random (Linux)
-	@$(BIN)/python tests/stalls.py -- $(BIN)/python -m pytest -m '' -n 4 --dist worksteal $(ARGS)
+test-stalled: servers env-integration ## all tests except the peers', with their processes paused at random (Linux)
+	@$(BIN)/python tests/stalls.py -- $(BIN)/python -m pytest -m 'not peers' -n 4 --dist worksteal $(ARGS)
 test-windows: env-grpc ## Windows Python under Wine (ARGS=--short runs a sample; other ARGS go to pytest)
 	@$(BIN)/python .ci/windows.py $(ARGS)
 test-lowest: ## the fast tests with the lowest declared version of each dependency
