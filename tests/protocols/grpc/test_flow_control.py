@@ -1,11 +1,11 @@
-"""The flow control window grows for a large request, unless the request is a stream or is rejected."""
+"""Flow control windows stay below the limit of HTTP/2, and grow for a large request that is not a stream or rejected."""
 
 import asyncio
 
 import pytest
 
 from rpcfw import ConnectionLimits
-from tests.protocols.grpc.raw import codec_of, framed
+from tests.protocols.grpc.raw import OK, codec_of, framed, scripted
 from tests.protocols.grpc.service import Lab, request, served
 from tests.support.virtual_time import virtual_time
 
@@ -40,3 +40,31 @@ async def test_a_stream_or_an_oversized_request_keeps_its_window(method, size):
         peer = await setup.peer()
         stream = await begin_request(peer, codec_of(Lab, method).path, framed(bytes(size)))
         assert peer.engine.stream_remote_window_size(stream) <= LIMITS.window_bytes
+
+
+def assert_nearly_maximal(window):
+    """Check that a window is too large for slow streams to fill, and does not overflow in Dubbo for Java."""
+    counted_by_dubbo = window + 1  # Dubbo 3.3.0 to 3.3.6 start a connection's window at 65,536
+    assert 2**30 < counted_by_dubbo <= 2**31 - 1
+
+
+@virtual_time
+async def test_a_clients_connection_window_is_just_below_the_maximum():
+    def respond(peer, stream):
+        peer.respond(stream, body=framed(b""), trailers=OK)
+
+    async with scripted(respond) as (client, peers):
+        await client.stub(Lab).echo(b"")
+        assert_nearly_maximal(peers[0].engine.remote_window_size + len(peers[0].streams[1].body))
+
+
+@pytest.mark.parametrize("size", [0, 500_000])
+@virtual_time
+async def test_a_servers_windows_are_just_below_the_maximum(size):
+    path, body = request("echo", bytes(size))
+    async with served(connection=ConnectionLimits(window_bytes=2**31 - 1)) as setup:
+        peer = await setup.peer()
+        stream = await begin_request(peer, path, body)
+        sent = min(len(body), SENT_BYTES)
+        assert_nearly_maximal(peer.engine.remote_window_size + sent)
+        assert_nearly_maximal(peer.engine.stream_remote_window_size(stream) + sent)

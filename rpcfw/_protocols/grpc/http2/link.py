@@ -40,7 +40,8 @@ ALLOWS_PINGS: Final = 0xF72C
 """A private setting by which an rpcfw server allows pings at any rate. Unlike a header, no proxy forwards it."""
 _WRITE_BYTES: Final = 256 * 1024
 _DEFAULT_WINDOW: Final = 65_535
-_MAX_WINDOW: Final = 2**31 - 1
+_MAX_WINDOW: Final = 2**31 - 2**24
+"""Just below the limit of HTTP/2. Dubbo for Java 3.3.0 to 3.3.6 counts one byte too many, and would overflow."""
 _WIDE_WINDOW_FACTOR: Final = 8
 """How much a window grows for a large message. It stays limited, because other streams wait behind data in transit."""
 _UNLIMITED: Final = 2**31 - 1
@@ -121,10 +122,11 @@ class Http2Link(asyncio.BufferedProtocol):
                 ngh2.Setting.MAX_HEADER_LIST_SIZE: self.max_header_bytes,
                 ALLOWS_PINGS: 1,
             }
+        self._stream_window = min(max(limits.window_bytes, _DEFAULT_WINDOW), _MAX_WINDOW)
         self._engine.initiate_connection(
             {
                 **role_settings,
-                ngh2.Setting.INITIAL_WINDOW_SIZE: max(limits.window_bytes, _DEFAULT_WINDOW),
+                ngh2.Setting.INITIAL_WINDOW_SIZE: self._stream_window,
                 ngh2.Setting.MAX_FRAME_SIZE: min(limits.max_frame_bytes, _MAX_FRAME_BYTES),
             }
         )
@@ -215,7 +217,7 @@ class Http2Link(asyncio.BufferedProtocol):
 
     def widen_window(self, stream: int) -> None:
         """Let the peer send a large message in fewer round trips. Use it only if the data is consumed as it arrives."""
-        size = min(_WIDE_WINDOW_FACTOR * max(self.limits.window_bytes, _DEFAULT_WINDOW), _MAX_WINDOW)
+        size = min(_WIDE_WINDOW_FACTOR * self._stream_window, _MAX_WINDOW)
         self._control(lambda: self._engine.set_local_window_size(size, stream_id=stream))
 
     def send_ping(self, data: bytes = bytes(8)) -> None:
