@@ -306,3 +306,79 @@ async def test_a_token_is_not_logged_or_listed(url, caplog):
         denied = registry._session._error(path, NoAuthError())
     assert caplog.text.count("skipping invalid entry") == 2
     assert "s3cret" not in f"{caplog.text} {entry!r} {entry.endpoint} {entry.to_json()} {denied}"
+
+
+# ------------------------------------------------------------------------------------------------ ignored providers
+
+
+async def add_node(registry, provider):
+    """Create the node of a provider's URL, and return its path."""
+    path = f"{registry._layout.folder(SERVICE)}/{quote(provider, safe='')}"
+    assert await registry._session.create(path, b"", replacing=())
+    return path
+
+
+async def wait_until_read(registry, path):
+    """Wait until the registry's watcher has listed a node."""
+    async with asyncio.timeout(PATIENCE_S):
+        while path.rpartition("/")[2] not in registry._followers[SERVICE]._nodes:  # noqa: ASYNC110 - there is no event
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("provider", "reason"),
+    [
+        ("dubbo://h:1/s?", "the protocol 'dubbo://' is not supported (the provider must use tri://)"),
+        ("tri://h:1/s?version=2", "the version '2' does not match '' (set version= in the registry URL)"),
+        ("tri://h:1/s?group=eu", "the group 'eu' does not match '' (set group= in the registry URL)"),
+        ("tri://h:1/s?disabled=true", "a provider is disabled (enable it in Dubbo)"),
+        ("tri://h:1/s?enabled=false", "a provider is disabled (enable it in Dubbo)"),
+        ("tri://user:s3cret@[/s?", "a node's name is not a URL"),
+    ],
+    ids=["protocol", "version", "group", "disabled", "not enabled", "invalid"],
+)
+async def test_a_client_that_ignores_every_provider_says_why(url, caplog, provider, reason):
+    url += "/ignored?layout=dubbo"
+    async with registry_at(url) as registry, rpcfw.connect(url) as client:
+        await add_node(registry, f"{provider}&token=s3cret")
+        with pytest.raises(RpcError, match="lists no servers"):
+            await client.stub(Greeter).hello("Ada")
+    assert caplog.messages == [f"ZooKeeper: ignoring every provider of demo.Greeter: {reason}"]
+
+
+@pytest.mark.integration
+async def test_ignored_providers_are_reported_once_until_one_can_be_used(url, caplog):
+    async with (
+        registry_at(f"{url}/once?layout=dubbo") as registry,
+        contextlib.aclosing(registry.watch(SERVICE)) as watch,
+    ):
+        assert not await anext(watch)
+        assert not caplog.messages
+        for provider in ("dubbo://h:1/s", "dubbo://h:2/s", "tri://h:3/s?group=eu"):
+            await wait_until_read(registry, await add_node(registry, provider))
+        assert len(caplog.messages) == 1
+
+        usable = await publish(registry, SERVICE, 4, "")
+        assert await anext(watch)
+        await wait_until_read(registry, await add_node(registry, "dubbo://h:5/s"))
+        assert len(caplog.messages) == 1
+
+        await publish(registry, SERVICE, 4, "disabled=true", replacing=[usable])
+        assert not await anext(watch)
+        [_, message] = caplog.messages
+        assert [message.count(word) for word in ("dubbo://", "'eu'", "disabled")] == [1, 1, 1]
+
+
+@pytest.mark.integration
+async def test_the_warning_about_ignored_providers_is_one_short_line(url, caplog):
+    async with registry_at(f"{url}/long?layout=dubbo") as registry:
+        await add_node(registry, f"{'x' * 5000}://h:1/s")
+        for number in range(20):
+            await add_node(registry, f"tri://h:1/s?version={number}%s\x1b[2J\u2028{'9' * 5000}")
+        async with contextlib.aclosing(registry.watch(SERVICE)) as watch:
+            assert not await anext(watch)
+    [message] = caplog.messages
+    assert message.isprintable()
+    assert len(message) < 1000
+    assert message.endswith("; and 16 more")

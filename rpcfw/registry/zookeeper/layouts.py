@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+from collections.abc import Iterable, Iterator
 from typing import Protocol
 from urllib.parse import parse_qsl, quote, unquote, unquote_plus, urlencode, urlsplit
 
@@ -23,6 +24,8 @@ _SHARED_LABELS = {"zone": "zone", "tag": "dubbo.tag"}
 _ESCAPES = {ord(each): quote(each) for each in "%&+#;=?\t\r\n"}
 # The gRPC client sends these labels as headers. Each maps to the parameter of a Dubbo URL that supplies its value.
 _HEADER_LABELS = {"tri-service-version": "version", "tri-service-group": "group"}
+_MAX_REASONS = 5
+"""The number of reasons for ignoring providers that a message shows."""
 
 
 class ZnodeLayout(Protocol):
@@ -137,13 +140,38 @@ class DubboLayout:
     def address(self, name: str) -> str:
         """Return the `host:port` of an enabled Triple provider with a matching version and group."""
         scheme, address, parameters = _split(name)
-        version, group = parameters.get("version", ""), parameters.get("group", "")
+        return "" if any(self._mismatches(scheme, parameters)) else address
+
+    def why_ignored(self, names: Iterable[str]) -> str:
+        """Return the distinct reasons for ignoring these nodes and their fixes, as one short line without tokens."""
+        found: set[str] = set()
+        for name in names:
+            scheme, _, parameters = _split(name)
+            found.update(self._mismatches(scheme, parameters))
+        reasons = sorted(found)[:_MAX_REASONS]
+        if more := len(found) - len(reasons):
+            reasons.append(f"and {more} more")
+        return "; ".join(reasons)
+
+    def _mismatches(self, scheme: str, parameters: dict[str, str]) -> Iterator[str]:
+        """Yield each reason why a provider cannot be used. Text from its URL is quoted and truncated."""
+        if not scheme:
+            yield "a node's name is not a URL"
+            return
+        if scheme != "tri":
+            yield f"the protocol {scheme + '://'!r:.60} is not supported (the provider must use tri://)"
+        version = parameters.get("version", "")
+        if self.version not in ("*", version):
+            yield _differs("version", version, self.version)
+        group = parameters.get("group", "")
         # A consumer can list several groups, as in `group=a,b`.
         is_listed = group and group in map(str.strip, self.group.split(","))
-        matches = self.version in ("*", version) and (self.group in ("*", group) or is_listed)
+        if self.group not in ("*", group) and not is_listed:
+            yield _differs("group", group, self.group)
         enabled = parameters.get("enabled", "true").lower() == "true"
         disabled = parameters.get("disabled", "").lower() == "true"
-        return address if scheme == "tri" and matches and enabled and not disabled else ""
+        if disabled or not enabled:
+            yield "a provider is disabled (enable it in Dubbo)"
 
     def read(self, service: str, name: str, data: bytes) -> Registration:
         """Convert the provider's URL to a registration with a gRPC endpoint. Dubbo does not use the node's data."""
@@ -173,6 +201,10 @@ class DubboLayout:
 def without_query(path: str) -> str:
     """Return a node's path for a message. The query of a Dubbo URL may contain a token."""
     return re.split(r"\?|%3[Ff]", path)[0]
+
+
+def _differs(option: str, provided: str, wanted: str) -> str:
+    return f"the {option} {provided!r:.60} does not match {wanted!r:.60} (set {option}= in the registry URL)"
 
 
 def _split(name: str) -> tuple[str, str, dict[str, str]]:

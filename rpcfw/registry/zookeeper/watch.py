@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import StoreUnavailable, store_backoff, wait_until
-from rpcfw.registry.zookeeper.layouts import ZnodeLayout, without_query
+from rpcfw.registry.zookeeper.layouts import DubboLayout, ZnodeLayout, without_query
 from rpcfw.registry.zookeeper.session import AccessDenied, ZooKeeperSession
 
 log = get_logger("rpcfw.registry")
@@ -47,6 +47,7 @@ class ZooKeeperFollower:
         # Registrations from before the session ended, which stay listed until `_retained_until`.
         self._retained: dict[str, Registration] = {}
         self._retained_until = 0.0
+        self._has_warned = False
 
     async def run(
         self,
@@ -66,6 +67,7 @@ class ZooKeeperFollower:
             else:
                 backoff.reset()
                 report("")
+                self._warn_if_all_ignored()
                 publish(self._known.values())
             await asyncio.sleep(_GAP_S)
             await wait_until(self.changed, asyncio.get_running_loop().time() + pause_s)
@@ -96,6 +98,17 @@ class ZooKeeperFollower:
         }
         self._known = self._retained | found
         return self._retained_until - now if self._retained else CHECK_S
+
+    def _warn_if_all_ignored(self) -> None:
+        """Log why no Dubbo provider can be used. The warning is only repeated after one has been usable."""
+        if self._known:
+            self._has_warned = False
+            return
+        if self._has_warned or not isinstance(self._layout, DubboLayout):
+            return
+        if reasons := self._layout.why_ignored(self._nodes):
+            self._has_warned = True
+            log.warning("ZooKeeper: ignoring every provider of %s: %s", self._service, reasons)
 
     async def _read(self, name: str) -> bool:
         """Read a node into the cache. Return `False` if it no longer exists."""
