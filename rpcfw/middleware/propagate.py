@@ -6,13 +6,14 @@ OpenTelemetry baggage. For priorities, see `PropagatePriority`.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Collection
+from collections.abc import Awaitable, Collection, Container
 from typing import Any
 
 import msgspec
 
 from rpcfw._core.call import Call, Handler, background_metadata, serving, with_header_parts
 from rpcfw._core.checks.arguments import check_text
+from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.metadata import NO_METADATA, Metadata, pack_metadata, unpack_metadata
 from rpcfw._core.principal import ON_BEHALF_OF
 from rpcfw.errors import RpcError
@@ -29,7 +30,8 @@ class Propagate:
     methods. It does not work across processes.
 
     Args:
-        names: The lowercase metadata names to propagate.
+        names: The lowercase metadata names to propagate. A name that ends with ``*``, such as ``x-md-global-*``,
+            selects every name with that prefix, except reserved names.
 
     Raises:
         ValueError: If a name is reserved. Names that start with a colon apply to a single call, and `on-behalf-of` is
@@ -49,28 +51,53 @@ class Propagate:
                 'Propagate() requires at least one metadata key, as in Propagate("user", "tenant")'
             )
         for name in names:
-            check_text(name, "names", 'Propagate("user", "tenant")')
-            if not name or name != name.lower():
-                raise ValueError(
-                    f"metadata key must be a non-empty lowercase string, got {name!r}"
-                    + (f"; use {name.lower()!r} instead" if name else "")
-                )
-            if name.startswith(":"):
-                fix = "; use PropagatePriority()" if name == ":priority" else ""
-                raise ValueError(f"metadata key {name!r} is reserved by rpcfw and cannot be propagated{fix}")
-            if name == ON_BEHALF_OF:
-                raise ValueError(
-                    f"cannot propagate {name!r}: forwarding it unchecked would let a caller impersonate any user; "
-                    "use rpcfw.auth.OnBehalf() to forward the authenticated user"
-                )
-        self._names = frozenset(names)
+            _check_name(name)
+        prefixes = tuple(name.removesuffix("*") for name in names if name.endswith("*") and name != "*")
+        self._names: Container[str] = _Selection(names, prefixes) if prefixes else frozenset(names)
 
     def __call__(self, handler: Handler) -> Handler:
         """Wrap a handler so that its calls carry the propagated metadata."""
         return propagating(handler, self._names)
 
 
-def propagating(handler: Handler, names: Collection[str], default: Metadata = NO_METADATA) -> Handler:
+def _check_name(name: str) -> None:
+    """Raise an error for a name that must not be propagated, and warn about a wildcard that has no effect."""
+    check_text(name, "names", 'Propagate("user", "tenant")')
+    if not name or name != name.lower():
+        raise ValueError(
+            f"metadata key must be a non-empty lowercase string, got {name!r}"
+            + (f"; use {name.lower()!r} instead" if name else "")
+        )
+    if name.startswith(":"):
+        fix = "; use PropagatePriority()" if name == ":priority" else ""
+        raise ValueError(f"metadata key {name!r} is reserved by rpcfw and cannot be propagated{fix}")
+    if name == ON_BEHALF_OF:
+        raise ValueError(
+            f"cannot propagate {name!r}: forwarding it unchecked would let a caller impersonate any user; "
+            "use rpcfw.auth.OnBehalf() to forward the authenticated user"
+        )
+    if name == "*":
+        warn_once(
+            "Propagate('*') forwards nothing, because it would include credentials; "
+            "list the names, or use a prefix such as 'x-app-*'"
+        )
+    elif "*" in name.removesuffix("*"):
+        warn_once(f"Propagate({name!r}): '*' is only a wildcard at the end of a name, as in 'x-app-*'")
+
+
+class _Selection:
+    """The metadata names that are listed or have one of the prefixes."""
+
+    def __init__(self, names: Collection[str], prefixes: tuple[str, ...]) -> None:
+        self._names = frozenset(names)
+        self._prefixes = prefixes
+
+    def __contains__(self, name: Any) -> bool:
+        # The other reserved names start with a colon, which no prefix does.
+        return name in self._names or (name.startswith(self._prefixes) and name != ON_BEHALF_OF)
+
+
+def propagating(handler: Handler, names: Container[str], default: Metadata = NO_METADATA) -> Handler:
     """Return a handler that copies metadata from the current incoming call to each outgoing call.
 
     Args:
@@ -112,7 +139,7 @@ def propagating(handler: Handler, names: Collection[str], default: Metadata = NO
     return propagate
 
 
-def _chosen(origin: Call | None, names: Collection[str]) -> Metadata:
+def _chosen(origin: Call | None, names: Container[str]) -> Metadata:
     """Return the entries with the given names from the metadata of the incoming call."""
     if origin is None:
         return NO_METADATA

@@ -11,6 +11,8 @@ import pytest
 import rpcfw
 import rpcfw.blocking
 from rpcfw import Call
+from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.metadata import pack_metadata
 from rpcfw.middleware import Propagate
 from tests.support.harness import QUIET
 
@@ -85,6 +87,32 @@ async def test_metadata_is_propagated_with_the_servers_changes() -> None:
         assert await stub.ask(["call"]) == {"user": "nobody"}
 
 
+async def forwarded(propagate: Propagate, incoming: dict[str, str]) -> rpcfw.Metadata:
+    """Return the metadata of a call that a handler makes, if its own call has `incoming`."""
+
+    async def look(call: Call) -> rpcfw.Metadata:
+        return call.metadata
+
+    method = rpcfw.spec_of(Relay).methods["ask"]
+    rpcfw._core.call.enter_call(Call(method, ([],), metadata_bytes=pack_metadata(incoming)))
+    return await propagate(look)(Call(method, ([],)))
+
+
+async def test_a_prefix_selects_its_names_except_reserved_ones() -> None:
+    chosen = {"x-md-global-uid": "7", "x-md-global-": "", "on-call": "ada", "tenant": "acme"}
+    others = {"x-md-local-hop": "1", "tenants": "2", "on-behalf-of": "root", ":priority": "1"}
+    assert await forwarded(Propagate("x-md-global-*", "on-*", "tenant"), chosen | others) == chosen
+
+
+@pytest.mark.parametrize(("name", "words"), [("*", "would include credentials"), ("x-*-id", "at the end")])
+async def test_other_wildcards_forward_nothing_and_get_a_warning(name: str, words: str, caplog: Any) -> None:
+    warn_once.cache_clear()
+    incoming = {"authorization": "secret", "x-user-id": "7", "a-b": "c"}
+    assert await forwarded(Propagate(name, "a-*"), incoming) == {"a-b": "c"}
+    (message,) = caplog.messages
+    assert words in message
+
+
 async def test_metadata_that_cannot_be_read_is_not_forwarded() -> None:
     seen: list[rpcfw.Metadata] = []
 
@@ -104,6 +132,7 @@ async def test_metadata_that_cannot_be_read_is_not_forwarded() -> None:
         (("User",), "lowercase string, got 'User'; use 'user' instead"),
         ((":key",), "':key' is reserved by rpcfw"),
         ((":priority",), "use PropagatePriority"),
+        ((":*",), "is reserved by rpcfw"),
         (("tenant", "on-behalf-of"), r"impersonate any user; use rpcfw.auth.OnBehalf\(\)"),
     ],
 )
