@@ -11,7 +11,7 @@ from rpcfw._imports import _keeper
 from rpcfw._protocols.grpc.existing import interface_of
 from rpcfw._protocols.grpc.server.metadata import add_trailers, send_headers
 from rpcfw._protocols.grpc.server.protocol import Grpc
-from rpcfw._protocols.grpc.status import details_of, error_with_details
+from rpcfw._protocols.grpc.status import details_of, error_info_of, error_with_details, error_with_reason
 from rpcfw._protocols.http.routing.markers import HttpRule
 from rpcfw._protocols.protobuf.messages import AnyMessage, Empty, FieldMask, ProtoDescriptors, ProtoEnum
 from rpcfw._protocols.protobuf.packing import pack, parse, serialize, unpack
@@ -27,7 +27,9 @@ __all__ = [
     "ProtoEnum",
     "add_trailers",
     "details_of",
+    "error_info_of",
     "error_with_details",
+    "error_with_reason",
     "from_servicer",
     "interface_of",
     "metadata_values",

@@ -158,7 +158,7 @@ def generate_from_proto(
         includes: The directories in which to look for imports.
 
     Returns:
-        The files, and a warning for each ``google.api.http`` annotation that cannot become a route.
+        The files, and warnings about the options that do not take effect, such as validation rules.
 
     Raises:
         CodegenError: If a file cannot be read or compiled.

@@ -206,7 +206,11 @@ def test_annotations_that_cannot_be_mapped_are_reported(generated):
 @pytest.mark.slow
 def test_generated_code_passes_mypy(generated, monkeypatch):
     monkeypatch.setenv("MYPYPATH", str(REPOSITORY))
-    assert "Success" in run_tool("mypy", "--strict", "--follow-imports=silent", "zoo_api", cwd=generated[0])
+    root = generated[0]
+    write(generate_from_proto([FIXTURES / "protos/reasons.proto"], root / "reasons_api")[0])
+    packages = ["zoo_api", "reasons_api"]
+    assert "Success" in run_tool("mypy", "--strict", "--follow-imports=silent", *packages, cwd=root)
+    run_tool("ruff", "check", "--select=E,F,I", "--line-length=120", "reasons_api", cwd=root)
 
 
 def test_generating_again_changes_nothing(generated):

@@ -1,4 +1,4 @@
-"""Writes a Python module for each .proto file: enums, dataclasses and service interfaces.
+"""Writes a Python module for each .proto file: enums, dataclasses, error functions and service interfaces.
 
 Fields keep the order of the .proto file, because the codec pairs them with the descriptor's fields by position.
 """
@@ -14,12 +14,14 @@ from typing import Any, Final
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet
 
+from rpcfw._core.failures.statuses import ERROR_STATUSES
 from rpcfw._protocols.protobuf.descriptors import BUILT_IN
 from rpcfw_codegen.docstrings import docstring
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.layout import SourceLayout
 from rpcfw_codegen.names import Names, Place
 from rpcfw_codegen.proto import names
+from rpcfw_codegen.proto.custom_options import error_statuses, has_validation_rules
 from rpcfw_codegen.proto.routes import Routes
 
 _SCALARS: Final = {"DOUBLE": "float", "FLOAT": "float", "BOOL": "bool", "STRING": "str", "BYTES": "bytes"}
@@ -61,6 +63,11 @@ def python_modules(
         folder = next((text for root, text in folders.items() if (root / name).is_file()), "")
         texts[path] = module.text(folder)
         pending += [used for used in module.used if used not in pending]
+    if with_rules := [name for name in pending if has_validation_rules(pool.FindFileByName(name))]:
+        warnings.append(
+            f"rpcfw does not enforce the validate.rules and buf.validate options in {', '.join(with_rules)}; "
+            "check those values in your handlers, or in a server middleware"
+        )
     return texts, warnings
 
 
@@ -73,6 +80,7 @@ class _Module:
         """The alias of each imported file's module."""
         self._file = file
         self._protos = protos
+        self._warnings = warnings
         self._routes = Routes(warnings)
         self._comments = _comments(protos[file.name])
         self._imports: set[str] = set()
@@ -84,6 +92,7 @@ class _Module:
         file = self._file
         blocks = [self._enum(each) for each in file.enum_types_by_name.values()]
         blocks += [self._message(each) for each in file.message_types_by_name.values()]
+        blocks += self._error_functions()
         services = [self._service(each) for each in file.services_by_name.values() if each.methods]
         blocks.append([f"{alias} = {name}" for name, alias in sorted(self._hidden.items())])
         if services or self._bound:
@@ -140,6 +149,36 @@ class _Module:
             lines += [f"    {name} = {value.number}", *self._doc(f"{enum.full_name}.{value.name}")]
         head = f"class {names.class_path(enum)[-1]}({self._global('rpcfw.grpc.ProtoEnum')}):"
         return [head, *_joined([self._doc(enum.full_name), lines])]
+
+    def _error_functions(self) -> Iterator[list[str]]:
+        """Yield a constructor and a predicate for each enum value that is a Kratos error."""
+        statuses = dict(error_statuses(self._file))
+        for value, stem in names.error_names(self._file, statuses).items():
+            full_name = f"{value.type.full_name}.{value.name}"
+            status = statuses[value]
+            if status not in ERROR_STATUSES:
+                self._warnings.append(
+                    f"{full_name}: {status} is not an HTTP error status, so error_{stem}() uses 500; "
+                    "choose a status from 400 to 599"
+                )
+                status = 500
+            self._imports |= {"collections.abc", "rpcfw", "rpcfw.grpc"}
+            yield [
+                f"def error_{stem}(",
+                '    message: str = "", metadata: collections.abc.Mapping[str, str] | None = None',
+                ") -> rpcfw.RpcError:",
+                *self._doc(full_name, f"Create an error with this reason and the HTTP status {status}."),
+                "    return rpcfw.grpc.error_with_reason(",
+                f'        "{value.name}", {status}, message, metadata',
+                "    )",
+            ]
+            yield [
+                f"def is_{stem}(error: BaseException | None) -> bool:",
+                *self._doc(full_name, "Return whether an error has this reason."),
+                # Without the annotation, the result is `Any` if protobuf's type stubs are not installed.
+                "    reason: str = rpcfw.grpc.error_info_of(error).reason",
+                f'    return reason == "{value.name}"',
+            ]
 
     def _message(self, message: Any) -> list[str]:
         attributes = names.attribute_names(message)

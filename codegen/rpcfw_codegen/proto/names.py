@@ -67,6 +67,19 @@ def member_names(enum: Any) -> dict[str, str]:
     return identifiers((value.name for value in enum.values), _ENUM_ATTRIBUTES)
 
 
+def error_names(file: Any, values: Iterable[Any]) -> dict[Any, str]:
+    """Return, for each enum value, the text that follows ``error_`` and ``is_`` in the names of its functions."""
+    taken = set(top_level_names(file).values())
+    stems: dict[Any, str] = {}
+    for value in values:
+        stem = snake_case(value.name)
+        while f"error_{stem}" in taken or f"is_{stem}" in taken:
+            stem += "_"
+        taken |= {f"error_{stem}", f"is_{stem}"}
+        stems[value] = stem
+    return stems
+
+
 def method_names(service: Any) -> dict[str, str]:
     """Return the names of a service's methods, in snake case."""
     names: dict[str, str] = {}

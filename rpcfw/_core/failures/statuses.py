@@ -11,6 +11,7 @@ from rpcfw.errors import Code, RpcError
 
 X = TypeVar("X", bound=BaseException)
 
+ERROR_STATUSES: Final = range(400, 600)
 _CODE_OF: Final = {
     400: Code.INVALID_ARGUMENT,
     401: Code.UNAUTHENTICATED,
@@ -30,7 +31,7 @@ _CODE_OF: Final = {
     503: Code.UNAVAILABLE,
     504: Code.DEADLINE_EXCEEDED,
 }
-"""The code for the status of an ``HTTPException``. Other statuses give FAILED_PRECONDITION, or INTERNAL from 500."""
+"""The code for an HTTP status. Other statuses give FAILED_PRECONDITION, or INTERNAL from 500."""
 
 
 class FileTooLarge(OSError):
@@ -42,7 +43,7 @@ def translated(error: X, declared: tuple[type[Exception], ...] = ()) -> X | RpcE
     if isinstance(error, (RpcError, *declared)):
         return error
     if isinstance(error, FileTooLarge):
-        result = _status_error(413, error.strerror or "", {}, {})
+        result = status_error(413, error.strerror or "", {}, {})
     elif _is_http_exception(error):
         result = _from_http_exception(error)
     else:
@@ -64,12 +65,13 @@ def _is_http_exception(error: BaseException) -> bool:
 def _from_http_exception(error: Any) -> RpcError:
     status, detail = int(error.status_code), getattr(error, "detail", None)
     message = detail if isinstance(detail, str) else _phrase(status)
-    return _status_error(status, message, {"detail": detail}, getattr(error, "headers", None) or {})
+    return status_error(status, message, {"detail": detail}, getattr(error, "headers", None) or {})
 
 
-def _status_error(
+def status_error(
     status: int, message: str, details: dict[str, Any], headers: Mapping[str, object]
 ) -> RpcError:
+    """Return an error that has the given status and headers over HTTP, and the closest code in other protocols."""
     code = _CODE_OF.get(status, Code.FAILED_PRECONDITION if status < 500 else Code.INTERNAL)
     pairs = [(str(name).lower(), str(value)) for name, value in headers.items()]
     return with_view(RpcError(code, message, details), PublicView(message, status=status, headers=pairs))

@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2
 
 from rpcfw._core.codec import MessageError
+from rpcfw._core.failures.statuses import ERROR_STATUSES, status_error
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
 from rpcfw._protocols.http.errors import EXECUTED, UnsafeToRetry, public_message
@@ -205,6 +206,36 @@ def error_with_details(code: Code, message: str, *details: object) -> RpcError:
 def details_of(error: RpcError) -> list[any_pb2.Any]:
     """Return the status details that a gRPC server sent with an error. Use `unpack` to read each one."""
     return [_as_any(detail) for detail in error.details.get(DETAILS, ())]
+
+
+def error_with_reason(
+    reason: str, http_status: int, message: str = "", metadata: Mapping[str, str] | None = None
+) -> RpcError:
+    """Create an `RpcError` with a ``google.rpc.ErrorInfo``, as Kratos does. Its code follows from the HTTP status.
+
+    Example:
+        ```python
+        raise rpcfw.grpc.error_with_reason("USER_NOT_FOUND", 404, "no such user", {"id": "7"})
+        ```
+    """
+    if http_status not in ERROR_STATUSES:
+        raise ValueError(f"http_status must be from 400 to 599, got {http_status!r}")
+    for key, value in (metadata or {}).items():
+        if not (isinstance(key, str) and isinstance(value, str)):
+            raise TypeError(f"error metadata must be text, got {key!r}: {value!r:.80}; convert it with str()")
+    info = error_details_pb2.ErrorInfo(reason=reason, metadata=metadata)
+    return status_error(http_status, message, {DETAILS: [list(_packed(info))]}, {})
+
+
+def error_info_of(error: BaseException | None) -> error_details_pb2.ErrorInfo:
+    """Return an error's first ``google.rpc.ErrorInfo``, which has `reason` and `metadata`, or else an empty one."""
+    if isinstance(error, RpcError):
+        # A server can send anything as details, and that must not break the caller's error handling.
+        with contextlib.suppress(DecodeError, LookupError, TypeError):
+            for detail in details_of(error):
+                if detail.Is(error_details_pb2.ErrorInfo.DESCRIPTOR):
+                    return error_details_pb2.ErrorInfo.FromString(detail.value)
+    return error_details_pb2.ErrorInfo()
 
 
 def _packed(message: object) -> tuple[str, bytes]:
