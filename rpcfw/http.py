@@ -11,7 +11,7 @@ from rpcfw._imports import _keeper
 from rpcfw._protocols.http.context import File, Query, Request, current_request, set_response
 from rpcfw._protocols.http.cookies import set_cookie
 from rpcfw._protocols.http.encodings import Encoding
-from rpcfw._protocols.http.failures.error_format import Failure, fastapi_errors
+from rpcfw._protocols.http.failures.error_format import Failure, fastapi_errors, kratos_errors
 from rpcfw._protocols.http.openapi import openapi
 from rpcfw._protocols.http.protocol import Http
 from rpcfw._protocols.http.routing.markers import Route, delete, get, patch, post, prefix, put
@@ -34,6 +34,7 @@ __all__ = [
     "fastapi_errors",
     "fastapi_operation_id",
     "get",
+    "kratos_errors",
     "openapi",
     "patch",
     "post",

@@ -12,6 +12,8 @@ from typing import Any, Final, Protocol
 from rpcfw._protocols.http.errors import HttpError
 
 JSON: Final = "application/json"
+PROTO_JSON: Final = "application/protojson"
+"""The name that Kratos 3 uses for protobuf's JSON. Its client selects a decoder by the type of the response."""
 MSGPACK: Final = ("application/msgpack", "application/vnd.msgpack", "application/x-msgpack")
 NDJSON: Final = ("application/x-ndjson", "application/ndjson", "application/jsonl")
 EVENT_STREAM: Final = "text/event-stream"

@@ -28,6 +28,7 @@ from rpcfw._protocols.http.encodings import (
     MSGPACK,
     MULTIPART,
     NDJSON,
+    PROTO_JSON,
     URLENCODED,
     Encoding,
     negotiate,
@@ -256,7 +257,11 @@ class HttpGateway:
             # `BINARY` selects a raw body of any type. The Content-Type header comes from the route's `media_type`.
             return BINARY
         if operation.is_proto:
-            return (spec.kind.streams_out and negotiate(accept, (JSON, *_STREAM_TYPES))) or JSON
+            if spec.kind.streams_out:
+                offers = (JSON, *_STREAM_TYPES)
+            else:
+                offers = (JSON, PROTO_JSON) if PROTO_JSON in accept.lower() else (JSON,)
+            return negotiate(accept, offers) or JSON
         # Only the JSON encoder can send one field in place of the result. msgpack would send all of it.
         if operation.result.field:
             offers = tuple(each for each in offers if each not in MSGPACK)

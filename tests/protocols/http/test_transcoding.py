@@ -16,7 +16,7 @@ import jsonschema
 import pytest
 from google.protobuf import json_format
 from google.protobuf.message_factory import GetMessageClass
-from google.rpc.error_details_pb2 import ResourceInfo
+from google.rpc.error_details_pb2 import ErrorInfo, ResourceInfo
 from openapi_spec_validator import validate
 
 import rpcfw
@@ -538,3 +538,72 @@ async def test_custom_verbs_boolean_keys_and_other_services(tmp_path, monkeypatc
         assert (await web.get("/v1/files/a:audit")).json() == {"name": "files/a", "counts": {"true": 3}}
         assert (await web.get("/v1/files/a:b")).json() == {"name": "files/a:b", "counts": {}}
         assert (await web.post("/Other/is_forwarded")).json() is False
+
+
+@proto_modes
+@pytest.mark.parametrize(
+    ("accept", "expected"),
+    [
+        ("application/protojson", "application/protojson"),
+        ("application/protojson, application/json;q=0.5", "application/protojson"),
+        ("application/protojson;q=0", "application/json"),
+        ("application/json;q=0.5, */*", "application/json"),
+    ],
+)
+async def test_a_client_can_ask_for_protojson(serving, accept, expected):
+    headers = {"accept": accept, "content-type": "application/protojson"}
+    async with serving() as web:
+        response = await web.post("/v1/echo", content=b'{"from":"7"}', headers=headers)
+    assert response.headers["content-type"] == expected
+    assert response.json()["from"] == "7"
+
+
+class Overdue(rpcfw.ServiceError, code=rpcfw.Code.FAILED_PRECONDITION):
+    days: int
+    title: str
+
+
+def with_info(code, **details):
+    error = rpcfw.grpc.error_with_details(
+        code, "no luck", ResourceInfo(owner="ada"), ErrorInfo(reason="LOST", metadata={"id": "7"})
+    )
+    error.details |= details
+    return error
+
+
+@pytest.mark.parametrize("mode", ["proto_json"])
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (
+            rpcfw.grpc.error_with_reason("LOST", 410, "no luck", {"id": "7"}),
+            (410, "LOST", "no luck", {"id": "7"}),
+        ),
+        (with_info(rpcfw.Code.ABORTED, tries=[1]), (409, "LOST", "no luck", {"id": "7", "tries": "[1]"})),
+        (rpcfw.RpcError(rpcfw.Code.NOT_FOUND, "no luck"), (404, "NOT_FOUND", "no luck", {})),
+        # The default format hides the message and the details of this code.
+        (with_info(rpcfw.Code.UNKNOWN, host="db"), (500, "UNKNOWN", "internal server error", {})),
+    ],
+)
+async def test_kratos_errors_have_a_numeric_code_and_metadata_of_strings(serving, service, error, expected):
+    service.error = error
+    async with serving(errors=rpcfw.http.kratos_errors) as web:
+        response = await web.post("/v1/echo", json={})
+    assert response.status_code == expected[0]
+    assert response.json() == dict(zip(["code", "reason", "message", "metadata"], expected, strict=True))
+
+
+async def test_kratos_errors_have_the_fields_of_a_declared_error():
+    @rpcfw.service("demo.Loans")
+    class Loans:
+        @rpcfw.method(raises=[Overdue])
+        async def renew(self) -> None:
+            raise Overdue(3, "Emma")
+
+    async with raw.serving(Loans(), http=Http(errors=rpcfw.http.kratos_errors)) as site:
+        body = (await site.ask("/demo.Loans/renew", {})).json()
+    assert (body["code"], body["reason"], body["metadata"]) == (
+        400,
+        "OVERDUE",
+        {"days": "3", "title": "Emma"},
+    )

@@ -1,7 +1,8 @@
-"""The hook that replaces the status and body of error responses, and a ready-made one for FastAPI's format."""
+"""The hook that replaces the status and body of error responses, and ready-made ones for FastAPI and Kratos."""
 
 from __future__ import annotations
 
+import base64
 import dataclasses
 import functools
 import http
@@ -17,6 +18,7 @@ from rpcfw._core.interface import MethodSpec
 from rpcfw._core.interface.dependencies import function_behind, name_of, warn_once
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Choice, Node, Union, node_of
+from rpcfw._imports import import_module
 from rpcfw._protocols.http.errors import HttpError, InvalidRequest, UnsafeToRetry
 from rpcfw._protocols.http.exchange import WITHOUT_BODY, Headers
 from rpcfw.errors import Code
@@ -172,3 +174,37 @@ def fastapi_errors(failure: Failure) -> tuple[Literal[422], HTTPValidationError]
     if public_view(failure.error) == AUTHENTICATION_REQUIRED:
         return failure.status, HTTPError(detail="Not authenticated")
     return failure.status, HTTPError(detail=failure.details.get("detail", failure.message))
+
+
+class KratosError(TypedDict):
+    """The call failed."""
+
+    code: int
+    reason: str
+    message: str
+    metadata: dict[str, str]
+
+
+def kratos_errors(failure: Failure) -> tuple[int, KratosError]:
+    """Format an error as Kratos does. Pass this function as ``Http(proto_json=True, errors=kratos_errors)``.
+
+    The reason and the metadata come from the error's first ``google.rpc.ErrorInfo``, if it has one. The metadata also
+    has the error's other details, or the fields of a declared error.
+    """
+    # Do not read `failure.error`, which also has the details that callers must not see.
+    details = dict(failure.details)
+    reason = failure.reason
+    for type_name, data in details.pop("grpc_details", ()):
+        if type_name == "google.rpc.ErrorInfo":
+            info = import_module("google.rpc.error_details_pb2").ErrorInfo.FromString(base64.b64decode(data))
+            reason = info.reason
+            details.update(info.metadata)
+            break
+    # Kratos' client discards the whole body if a value is not a string.
+    metadata = {name: _as_text(value) for name, value in details.items()}
+    body = KratosError(code=failure.status, reason=reason, message=failure.message, metadata=metadata)
+    return failure.status, body
+
+
+def _as_text(value: object) -> str:
+    return value if isinstance(value, str) else msgspec.json.encode(value).decode()

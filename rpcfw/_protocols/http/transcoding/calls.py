@@ -80,7 +80,7 @@ class ProtoCall(HttpCall, eq=False):
 
     def _encode(self, value: Any) -> bytes:
         if self.media_type != BINARY:
-            return HttpCall._encode(self, value)
+            return self.codec.encode(value)  # the text is the same for both names of JSON
         body = cast("ProtoCodec", self.codec).http_body(value)
         if body.content_type and not self.exchange.started:
             self._add_headers([*headers_of({"content-type": body.content_type})])
