@@ -97,6 +97,7 @@ nav:
       - recipes/migrating-from-fastapi.md
       - recipes/migrating-from-grpcio.md
       - recipes/dubbo.md
+      - recipes/kratos.md
       - recipes/consul.md
       - examples/search/README.md
       - examples/shop/README.md
