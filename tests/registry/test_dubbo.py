@@ -321,7 +321,7 @@ async def add_node(registry, provider):
 async def wait_until_read(registry, path):
     """Wait until the registry's watcher has listed a node."""
     async with asyncio.timeout(PATIENCE_S):
-        while path.rpartition("/")[2] not in registry._followers[SERVICE]._nodes:  # noqa: ASYNC110 - there is no event
+        while path.rpartition("/")[2] not in registry._followers[SERVICE]._nodes:
             await asyncio.sleep(0.01)
 
 

@@ -1,4 +1,4 @@
-"""Flow control windows stay below the limit of HTTP/2, and grow for a large request that is not a stream or rejected."""
+"""Flow control windows stay below the maximum, and grow for a large request unless it is a stream or is rejected."""
 
 import asyncio
 
