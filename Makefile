@@ -15,7 +15,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo shop documents conduit test test-slow test-integration test-long test-stalled test-windows test-lowest test-newest test-newest-servers test-all-pythons pythons servers check docs build clean
+.PHONY: help demo shop documents conduit test test-slow test-integration test-peers test-long test-stalled test-windows test-lowest test-newest test-newest-servers test-all-pythons pythons servers peers check docs build clean
 
 ##@ Start here
 demo: env-http ## search servers are stopped, restarted and killed while every call succeeds (ARGS=--stay keeps the console up)
@@ -46,6 +46,8 @@ test-slow: env-test ## tests that take seconds: failure scenarios, processes, th
 	@$(PYTEST) -m '(scenarios or slow) and not long and not integration' $(ARGS)
 test-integration: servers env-integration ## tests that need real servers, other programs or the type checkers
 	@$(PYTEST) -m 'integration and not long and not peers' $(ARGS)
+test-peers: peers env-integration ## calls to and from Dubbo for Java and Kratos (Linux; needs Maven, a JDK and Go)
+	@$(PYTEST) -m peers tests/peers $(ARGS)
 test-long: servers env-integration ## long simulations, further seeds and floods; without ARGS, also a sample of each sim-* and faults-* target
 	@$(PYTEST) -m long $(or $(ARGS),&& sh .ci/long-runs.sh)
 test-stalled: servers env-integration ## all tests except the peers', with their processes paused at random (Linux)
@@ -64,6 +66,8 @@ pythons: ## show the interpreters that test-all-pythons uses
 	@$(PYTHON) .ci/pythons.py $(PYTHONS)
 servers: ## install the programs that test-integration needs (Debian packages only as root)
 	@$(PYTHON) .ci/programs.py tests
+peers: ## build the Java and Go programs that test-peers needs
+	@$(PYTHON) .ci/peers.py
 
 ##@ Checks and packaging
 check: check-style check-format check-mypy check-pyright check-layers check-generated ## style, types, layers and generated code

@@ -71,9 +71,16 @@ GRPC_FILES = ["src/proto/grpc/testing", "src/python/grpcio_tests/tests/interop"]
 TOOLS = Path(__file__).resolve().parents[1] / ".venv-tools"
 
 
+def can_install_packages() -> bool:
+    """Return whether this process may install Debian packages."""
+    if os.environ.get("NO_SYSTEM_PACKAGES"):
+        return False
+    return os.getuid() == 0 and shutil.which("apt-get") is not None
+
+
 def apt_install(packages: list[str]) -> None:
     """Install Debian packages without starting their services, or exit with instructions."""
-    if os.environ.get("NO_SYSTEM_PACKAGES") or os.getuid() != 0 or not shutil.which("apt-get"):
+    if not can_install_packages():
         sys.exit(
             f"Required packages are missing. On Debian, run as root: apt-get install {' '.join(packages)}"
         )

@@ -1,4 +1,4 @@
-"""Finds the programs, npm packages and test suites that `make servers` installs."""
+"""Finds the programs, npm packages and test suites that `make servers` and `make peers` install."""
 
 import os
 import shutil
@@ -9,6 +9,7 @@ import pytest
 TOOLS = Path(__file__).parents[1] / ".venv-tools"
 NODE_MODULES = TOOLS / "npm/node_modules"
 GRPC_SOURCE = TOOLS / "grpc"
+PEERS = TOOLS / "peers"
 
 
 def program(name):

@@ -1,0 +1,107 @@
+"""Build the Dubbo and Kratos programs of tests/peers in .venv-tools/peers, unless their sources are unchanged.
+
+As root on Debian, the script installs the missing programs, as programs.py does. Go comes from conda-forge, because
+Debian 12's is too old. Otherwise the script names every missing program and fails, before it builds anything.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from programs import CONDA_CREATE, TOOLS, apt_install, can_install_packages, install_tools
+
+SOURCES = Path(__file__).resolve().parents[1] / "tests/peers"
+DUBBO_FILES = ["pom.xml", "src/**/*.java"]
+KRATOS_FILES = ["go.mod", "go.sum", "*.go"]
+DEBIAN_PROGRAMS = {
+    "mvn": ("Maven", "maven"),
+    "javac": ("a JDK, version 17 or later", "default-jdk-headless"),
+    "ip": ("iproute2", "iproute2"),
+    "unshare": ("util-linux", "util-linux"),
+    "/usr/share/java/zookeeper.jar": ("ZooKeeper", "libzookeeper-java"),
+}
+"""The name and the Debian package of each program, or of each file with an absolute path."""
+GO_PACKAGES = ["go-nocgo=1.26"]
+GO_ADVICE = "Go 1.26 or later: install it from https://go.dev/dl/ and add it to PATH"
+
+
+def is_installed(program: str) -> bool:
+    """Return whether a program is on the PATH, or a file with an absolute path exists."""
+    path = Path(program)
+    return path.exists() if path.is_absolute() else shutil.which(program) is not None
+
+
+def require_programs() -> None:
+    """Install the missing programs if possible, or exit with instructions for all of them."""
+    missing = [entry for program, entry in DEBIAN_PROGRAMS.items() if not is_installed(program)]
+    has_go = is_installed("go")
+    if can_install_packages() and (has_go or is_installed("micromamba")):
+        if missing:
+            apt_install([package for _, package in missing])
+        if not has_go:
+            install_tools(TOOLS / "go", CONDA_CREATE, GO_PACKAGES)
+        return
+    advice = [f"{name}: on Debian, run as root: apt-get install {package}" for name, package in missing]
+    if not has_go:
+        advice.append(GO_ADVICE)
+    if advice:
+        sys.exit("\n  ".join(["The tests with Dubbo and Kratos need programs that are missing:", *advice]))
+
+
+def build_dubbo(sources: Path, output: Path) -> None:
+    """Write the program's classes to classes/, and its libraries to dependency/."""
+    with tempfile.TemporaryDirectory() as name:
+        copy = shutil.copytree(sources, Path(name, "dubbo"))  # Maven writes beside the sources
+        run(["mvn", "--batch-mode", "--quiet", "compiler:compile", "dependency:copy-dependencies"], copy)
+        for folder in ("classes", "dependency"):
+            shutil.move(copy / "target" / folder, output)
+
+
+def build_kratos(sources: Path, output: Path) -> None:
+    """Write the program to a file named peer."""
+    run(["go", "build", "-buildvcs=false", "-o", str(output / "peer"), "."], sources)
+
+
+def run(command: list[str], folder: Path) -> None:
+    """Run a command in a folder, and exit if it fails."""
+    if subprocess.run(command, cwd=folder, stdin=subprocess.DEVNULL, check=False).returncode:
+        sys.exit(f"The build failed: {' '.join(command)}")
+
+
+def digest(folder: Path, patterns: list[str]) -> str:
+    """Return a hash of this script, and of the names and contents of the files that match the patterns."""
+    hashed = hashlib.sha256(Path(__file__).read_bytes())
+    for pattern in patterns:
+        for path in sorted(folder.glob(pattern)):
+            hashed.update(f"{path.relative_to(folder)}\0".encode())
+            hashed.update(path.read_bytes())
+    return hashed.hexdigest()
+
+
+def update(name: str, patterns: list[str], build: Callable[[Path, Path], None]) -> None:
+    """Build a peer, unless it has been built from the same sources."""
+    sources = SOURCES / name
+    output = TOOLS / "peers" / name
+    stamp = output / ".built"
+    wanted = digest(sources, patterns)
+    if stamp.exists() and stamp.read_text() == wanted:
+        return
+    print(f"Building tests/peers/{name} ...", flush=True)
+    shutil.rmtree(output, ignore_errors=True)
+    output.mkdir(parents=True)
+    build(sources, output)
+    stamp.write_text(wanted)
+
+
+if __name__ == "__main__":
+    os.environ["PATH"] += f"{os.pathsep}{TOOLS / 'go/bin'}"
+    require_programs()
+    update("dubbo", DUBBO_FILES, build_dubbo)
+    update("kratos", KRATOS_FILES, build_kratos)

@@ -1,0 +1,4 @@
+package peer;
+
+/** A service that only rpcfw provides. */
+public interface PythonGreeter extends Greeter {}
