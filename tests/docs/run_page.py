@@ -34,7 +34,7 @@ from pathlib import Path
 from examples.ports import free_port
 from tests.docs.pages import ROOT, Block, blocks_of, matches
 
-_PORTS = re.compile(r"(?<=:)7\d{3}\b")
+_PORTS = re.compile(r"(?:(?<=:)|(?<=clientPort=))7\d{3}\b")
 _LIMIT_S = 150.0
 """A page that takes longer hangs. Generous: it ends what would not end."""
 
