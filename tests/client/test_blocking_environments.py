@@ -288,6 +288,7 @@ def test_a_thread_can_make_the_first_call_after_the_main_thread_has_ended(port):
 def test_a_signal_handler_can_call_a_busy_client(port, work):
     program = f"""
         import signal
+        asyncio.new_event_loop().close()  # for a process's first loop, asyncio takes a lock that is not reentrant
         results = []
         def handle(*_):
             results.append(stub.add(1, 2))
