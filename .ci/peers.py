@@ -66,7 +66,9 @@ def build_dubbo(sources: Path, output: Path) -> None:
 
 def build_kratos(sources: Path, output: Path) -> None:
     """Write the program to a file named peer."""
-    run(["go", "build", "-buildvcs=false", "-o", str(output / "peer"), "."], sources)
+    # Go also compiles its standard library, which takes much less time without optimization and debug information.
+    options = ["-buildvcs=false", "-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w"]
+    run(["go", "build", *options, "-o", str(output / "peer"), "."], sources)
 
 
 def run(command: list[str], folder: Path) -> None:
@@ -102,6 +104,7 @@ def update(name: str, patterns: list[str], build: Callable[[Path, Path], None]) 
 
 if __name__ == "__main__":
     os.environ["PATH"] += f"{os.pathsep}{TOOLS / 'go/bin'}"
+    os.environ["CGO_ENABLED"] = "0"
     require_programs()
     update("dubbo", DUBBO_FILES, build_dubbo)
     update("kratos", KRATOS_FILES, build_kratos)
