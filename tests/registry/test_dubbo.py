@@ -330,8 +330,14 @@ async def wait_until_read(registry, path):
     ("provider", "reason"),
     [
         ("dubbo://h:1/s?", "the protocol 'dubbo://' is not supported (the provider must use tri://)"),
-        ("tri://h:1/s?version=2", "the version '2' does not match '' (set version= in the registry URL)"),
-        ("tri://h:1/s?group=eu", "the group 'eu' does not match '' (set group= in the registry URL)"),
+        (
+            "tri://h:1/s?version=2",
+            "a provider has the version '2', but the client requires none (set version= in the registry URL)",
+        ),
+        (
+            "tri://h:1/s?group=eu",
+            "a provider has the group 'eu', but the client requires none (set group= in the registry URL)",
+        ),
         ("tri://h:1/s?disabled=true", "a provider is disabled (enable it in Dubbo)"),
         ("tri://h:1/s?enabled=false", "a provider is disabled (enable it in Dubbo)"),
         ("tri://user:s3cret@[/s?", "a node's name is not a URL"),

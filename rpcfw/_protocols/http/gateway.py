@@ -259,8 +259,10 @@ class HttpGateway:
         if operation.is_proto:
             if spec.kind.streams_out:
                 offers = (JSON, *_STREAM_TYPES)
+            elif PROTO_JSON in accept.lower():  # a wildcard must not select it
+                offers = (JSON, PROTO_JSON)
             else:
-                offers = (JSON, PROTO_JSON) if PROTO_JSON in accept.lower() else (JSON,)
+                return JSON
             return negotiate(accept, offers) or JSON
         # Only the JSON encoder can send one field in place of the result. msgpack would send all of it.
         if operation.result.field:

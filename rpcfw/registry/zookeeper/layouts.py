@@ -204,7 +204,9 @@ def without_query(path: str) -> str:
 
 
 def _differs(option: str, provided: str, wanted: str) -> str:
-    return f"the {option} {provided!r:.60} does not match {wanted!r:.60} (set {option}= in the registry URL)"
+    has = f"the {option} {provided!r:.60}" if provided else f"no {option}"
+    requires = f"{wanted!r:.60}" if wanted else "none"
+    return f"a provider has {has}, but the client requires {requires} (set {option}= in the registry URL)"
 
 
 def _split(name: str) -> tuple[str, str, dict[str, str]]:

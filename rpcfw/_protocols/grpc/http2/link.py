@@ -41,7 +41,10 @@ ALLOWS_PINGS: Final = 0xF72C
 _WRITE_BYTES: Final = 256 * 1024
 _DEFAULT_WINDOW: Final = 65_535
 _MAX_WINDOW: Final = 2**31 - 2**24
-"""Just below the limit of HTTP/2. Dubbo for Java 3.3.0 to 3.3.6 counts one byte too many, and would overflow."""
+"""The largest window of a connection or a stream. It leaves a margin below the limit of HTTP/2.
+
+At the limit, a peer that miscounts would overflow. Dubbo for Java 3.3.0 to 3.3.6 counts one byte too many.
+"""
 _WIDE_WINDOW_FACTOR: Final = 8
 """How much a window grows for a large message. It stays limited, because other streams wait behind data in transit."""
 _UNLIMITED: Final = 2**31 - 1
