@@ -31,7 +31,7 @@ class Propagate:
 
     Args:
         names: The lowercase metadata names to propagate. A name that ends with ``*``, such as ``x-md-global-*``,
-            selects every name with that prefix, except reserved names.
+            selects every name with that prefix, except reserved names. Use a prefix that no credential has.
 
     Raises:
         ValueError: If a name is reserved. Names that start with a colon apply to a single call, and `on-behalf-of` is
