@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import importlib
+import os
 import shutil
 import subprocess
 import sys
@@ -112,8 +113,10 @@ def bazaar(project: Project) -> Project:
 
 def run_tool(*arguments: str, cwd: Path) -> str:
     """Run a development tool, assert that it succeeds and return its output."""
-    done = subprocess.run(
-        [sys.executable, "-m", *arguments], cwd=cwd, capture_output=True, text=True, check=False
-    )
+    # mypy spends most of its time on rpcfw itself, so the tests of one process share a cache.
+    cache = REPOSITORY / ".mypy_cache" / f"tests-{os.environ.get('PYTEST_XDIST_WORKER', 'main')}"
+    env = {**os.environ, "MYPY_CACHE_DIR": str(cache)}
+    command = [sys.executable, "-m", *arguments]
+    done = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{' '.join(arguments)}:\n{done.stdout}{done.stderr}"
     return done.stdout

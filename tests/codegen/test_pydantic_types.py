@@ -78,5 +78,5 @@ def test_a_stub_has_the_annotations_and_defaults_of_the_interface(payments: Proj
 def test_a_stub_is_clean_under_mypy_strict(payments: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     payments.module("usage.py", USAGE, head="")
     monkeypatch.setenv("MYPYPATH", str(REPOSITORY))
-    options = ["--strict", "--config-file=", "--follow-imports=silent", "--cache-dir", "cache"]
+    options = ["--strict", "--config-file=", "--follow-imports=silent"]
     run_tool("mypy", *options, "-p", "stubs", "-m", "usage", cwd=payments.root)

@@ -228,7 +228,7 @@ async def test_skeleton_of_an_abstract_class_is_returned_by_reference(bazaar: Pr
 def test_generated_code_is_clean_under_mypy_strict(written: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (written / "usage.py").write_text(USAGE)
     monkeypatch.setenv("MYPYPATH", str(REPOSITORY))
-    options = ["--strict", "--config-file=", "--follow-imports=silent", "--cache-dir", str(written / "cache")]
+    options = ["--strict", "--config-file=", "--follow-imports=silent"]
     run_tool("mypy", *options, "-p", "bazaar", "-m", "usage", "-m", "branch", cwd=written)
 
 

@@ -25,16 +25,12 @@ def explanation(protocol, native):
     return native if protocol == "native" else "would use too much memory; send less data at a time"
 
 
-@pytest.mark.long_cases
+@pytest.mark.long_cases(but="msgpack")
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_an_amplifying_request_is_rejected_and_the_server_survives(protocol):
     names = [name for name, shape in AMPLIFYING.items() if carries(protocol, shape)]
-    if protocol in (
-        "gzip",
-        "msgpack",
-        "ndjson",
-        "mcp",
-    ):  # they share their decoders with JSON and the native protocol
+    # These share their decoders with JSON and the native protocol.
+    if protocol in ("gzip", "msgpack", "ndjson", "mcp"):
         names = ["wide_model", "wide_struct", "enum"]
     expected = "RESOURCE_EXHAUSTED" if protocol in ("grpc", "connect") else "INVALID_ARGUMENT"
     advice = explanation(protocol, "rpcfw.set_message_limits(max_decoded_bytes=...)")
@@ -45,7 +41,7 @@ async def test_an_amplifying_request_is_rejected_and_the_server_survives(protoco
             assert advice in message, name
 
 
-@pytest.mark.long_cases
+@pytest.mark.long
 @pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
 async def test_a_request_full_of_errors_reports_the_first_one(protocol):
     names = [name for name, shape in INVALID.items() if carries(protocol, shape)]
@@ -117,6 +113,7 @@ async def test_the_server_survives_the_largest_request_that_the_limits_allow(nam
     assert peak_mib < 640
 
 
+@pytest.mark.long
 async def test_large_batches_of_spans_and_embeddings_are_accepted_by_default():
     async with capped_server(*BATCHES) as server:
         for name, protocol in itertools.product(BATCHES, MAIN_PROTOCOLS):

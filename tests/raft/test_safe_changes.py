@@ -98,7 +98,7 @@ async def lead(cluster, number):
     await asyncio.sleep(0.1)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("removed", "added"),
     [

@@ -111,13 +111,7 @@ def test_type_checkers_see_that_blocking_code_is_awaited(
 ) -> None:
     (tmp_path / "usage.py").write_text(USAGE)
     monkeypatch.setenv("MYPYPATH", str(REPOSITORY))
-    options = [
-        "--strict",
-        "--config-file=",
-        "--follow-imports=silent",
-        "--cache-dir",
-        str(tmp_path / "cache"),
-    ]
+    options = ["--strict", "--config-file=", "--follow-imports=silent"]
     run_tool("mypy", *options, "-m", "usage", cwd=tmp_path)
     settings = {
         "include": ["usage.py"],

@@ -125,7 +125,7 @@ def check(seed):
     simulate(lambda simulation: play(simulation, seed), seed=seed, conditions=conditions)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.long_cases
 @pytest.mark.parametrize("number", range(4))
 def test_every_reference_is_released_exactly_once(number):
     check(number)

@@ -107,6 +107,7 @@ def test_a_rotation_skips_no_node_with_several_connections_per_node(policy):
 
 
 @pytest.mark.slow
+@pytest.mark.long_cases
 @pytest.mark.parametrize("policy", ["default", "RoundRobin", "SmoothWeighted", "ConsistentHash", "IpHash"])
 def test_the_first_calls_of_blocking_clients_follow_weights_and_keys(policy):
     with contextlib.ExitStack() as stack:

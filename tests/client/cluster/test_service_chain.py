@@ -100,6 +100,7 @@ async def chain(request):
         yield chain
 
 
+@pytest.mark.long_cases(but="uvloop")
 async def test_a_hanging_backend_opens_the_breaker_but_an_impatient_caller_does_not(chain):
     near = f"{chain.near_url}?zone=near"
     far = f"{chain.far_url}?zone=far"

@@ -158,7 +158,7 @@ def test_the_demo_selects_its_schemes(arguments, expected, monkeypatch: pytest.M
     assert played == expected
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_demo_conserves_the_money() -> None:
     command = [
         sys.executable,
