@@ -156,6 +156,29 @@ def test_a_url_may_name_several_sentinels_some_by_their_ipv6_address() -> None:
     assert [(place["host"], place["port"]) for place in places] == [("10.0.0.5", 26379), ("::1", 2)]
 
 
+@pytest.mark.integration
+@pytest.mark.filterwarnings("error")
+async def test_protocol_2_reaches_a_server_without_hello(caplog: pytest.LogCaptureFixture) -> None:
+    with owned(Redis("--rename-command", "HELLO", "")) as server:
+        await server.start()
+        registry = open_registry(f"redis://127.0.0.1:{server.port}?protocol=2")
+        async with registry.register(registration()):
+            await until(registry, registration())
+        await registry.close()
+    assert "HELLO" not in caplog.text
+
+
+def test_protocol_2_applies_to_the_primary_and_its_sentinels() -> None:
+    clients = open_clients("redis://127.0.0.1?sentinel=main&protocol=2", 1.0)
+    for client in (clients.redis, *clients.sentinels):
+        assert int(client.connection_pool.connection_kwargs["protocol"]) == 2
+
+
+def test_another_protocol_is_rejected() -> None:
+    with pytest.raises(ValueError, match="protocol must be 2"):
+        open_registry("redis://127.0.0.1?protocol=4")
+
+
 @pytest.mark.parametrize("query", ["", "?sentinel=main"])
 def test_the_name_of_the_server_is_verified_whatever_redis_py_does_by_default(query: str) -> None:
     client = open_clients(f"rediss://localhost{query}", 1.0).redis

@@ -43,14 +43,14 @@ log = get_logger("rpcfw.registry")
 _TLS: dict[str, str] = dict(zip(TLS_OPTIONS, ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"), strict=True))
 """Maps the TLS options to their redis-py names."""
 _SENTINEL = ("sentinel", "sentinel_user", "sentinel_password")
-CONNECTION_OPTIONS = frozenset({"timeout_s", *_TLS, *_SENTINEL})
+CONNECTION_OPTIONS = frozenset({"timeout_s", "protocol", *_TLS, *_SENTINEL})
 _OPTIONS = CONNECTION_OPTIONS | {"lease_s", "prefix"}
 _LISTENER = object()
 """The key of the task that receives change notifications. The other keys are service names."""
 
 
 class RedisRegistry:
-    """A registry that stores registrations in Redis 5 or later.
+    """A registry that stores registrations in Redis 6 or later, or in Redis 5 if the URL has `protocol=2`.
 
     Args:
         url: A redis-py URL such as `redis://user:password@host:port/0`, or `rediss://` for TLS. With the
@@ -253,7 +253,10 @@ def client_url(url: str, parts: SplitResult, options: dict[str, str]) -> str:
         raise ValueError(
             f"{shown!r}: multiple hosts require Sentinel; add sentinel=NAME with the name of the primary"
         )
-    query = {_TLS.get(name, name): options[name] for name in (*_TLS, *_SENTINEL) if name in options}
+    if options.get("protocol", "2") != "2":
+        raise ValueError(f"{shown!r}: protocol must be 2; omit it to use the default of redis-py")
+    forwarded = (*_TLS, *_SENTINEL, "protocol")
+    query = {_TLS.get(name, name): options[name] for name in forwarded if name in options}
     return urlunsplit((scheme, parts.netloc or "127.0.0.1", parts.path, urlencode(query), ""))
 
 

@@ -107,15 +107,17 @@ def _by_sentinels(
         netloc=f"{login}@{_PLACEHOLDER_HOST}" if login else _PLACEHOLDER_HOST, query=primary_query
     ).geturl()
     primary_options = ConnectionPool.from_url(primary_url, **options).connection_kwargs
-    tls = {name: value for name, value in primary_options.items() if name.startswith("ssl_")}
+    shared = {name: value for name, value in primary_options.items() if name.startswith("ssl_")}
     if parts.scheme == "rediss":
-        tls["ssl"] = True
+        shared["ssl"] = True
+    if query.get("protocol") == "2":
+        shared["protocol"] = 2
     # Split the timeout, so that an unresponsive Sentinel leaves time for the others and the primary.
     share_s = timeout_s / (len(sentinels) + 1)
     discovery = Sentinel(
         sentinels,
         sentinel_kwargs={
-            **tls,
+            **shared,
             "username": query.get("sentinel_user"),
             "password": query.get("sentinel_password"),
             "socket_timeout": share_s,
@@ -126,7 +128,7 @@ def _by_sentinels(
     primary = query["sentinel"]
     return Clients(
         f"{primary} (Sentinels {hosts})",
-        discovery.master_for(primary, **{**primary_options, **tls}),
+        discovery.master_for(primary, **{**primary_options, **shared}),
         tuple(discovery.sentinels),
         lambda: discovery.discover_master(primary),
     )
