@@ -2,9 +2,6 @@
 
 With these defaults, the result for an unsampled call is known without running the propagator and the sampler, which
 cost more than the call. Anything that is not recognized here is left to OpenTelemetry.
-
-If you modify OpenTelemetry's default propagator in place, unsampled calls can skip your addition. Call
-`set_global_textmap` with a new propagator, or pass `propagator=` to `Tracing`.
 """
 
 # An optional extra may be missing:

@@ -1,9 +1,4 @@
-"""Detects a forgotten `await`, which would let a transaction commit without one of its steps or messages.
-
-A missing `await` is not detected for a `send` in a session's event listener.
-
-With a custom store, a missing `await` is only detected for a `send` in the saga's block, and never for `is_new`.
-"""
+"""Detects a forgotten `await`, which would let a transaction commit without one of its steps or messages."""
 
 from __future__ import annotations
 

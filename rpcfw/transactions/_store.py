@@ -1,8 +1,5 @@
 """The interface between the library and a database driver, and the SQL that differs between databases.
 
-A wrapper that delegates to `SqlAlchemyStore` with `__getattr__` keeps its features, but the coordinator, the relay
-and steps can bypass the wrapper's own methods.
-
 To avoid a migration, format 1 keeps some records in the tables of others:
 
 | Record | Location |

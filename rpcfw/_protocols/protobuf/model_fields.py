@@ -11,9 +11,6 @@ If the peers have different versions of a model:
 - An extra field that the receiver declares is dropped unless the receiver has `extra="allow"`. It is rejected if its
   type contains a class with fields.
 - An unset field may arrive with the receiver's default instead of the sender's.
-
-The inner levels of a recursive alias are sent as a `Value`. In it, field 18006 marks a `float` that is a whole
-number, and field 18002 or 18004 marks an unset field.
 """
 
 from __future__ import annotations
