@@ -1,7 +1,7 @@
 """Generates the stub, blocking stub and skeleton classes for an interface.
 
-Base classes such as `rpcfw.Stub` are referenced by name and not imported, so the generator does not depend on the
-runtime.
+Base classes such as `rpcfw.Stub` are referenced by name and not imported, so the generator does not import the
+client or the server.
 """
 
 from __future__ import annotations
@@ -176,14 +176,14 @@ class ServiceClasses:
     def _stub_method(self, method: MethodSpec) -> Iterator[str]:
         streams = method.kind.streams_out
         yield from self._head(
-            "def" if streams else "async def", method, self._result(method, "AsyncIterator"), ":"
+            "def" if streams else "async def", method, self._result(method, blocking=False), ":"
         )
         yield from docstring(method.doc, 2 * INDENT)
         yield from self._forward(method, "self._stream" if streams else "await self._call")
 
     def _blocking_method(self, method: MethodSpec) -> Iterator[str]:
-        result = self._result(method, "Iterator")
-        yield from self._head("def", method, result, ":", stream="Iterable")
+        result = self._result(method, blocking=True)
+        yield from self._head("def", method, result, ":", blocking=True)
         yield from docstring(method.doc, 2 * INDENT)
         yield from self._forward(method, "self._stream" if method.kind.streams_out else "self._call")
 
@@ -194,7 +194,7 @@ class ServiceClasses:
             doc = f"{doc}\n\n{_STREAM_NOTE}" if doc else _STREAM_NOTE
         yield f"    @{self.names.refer('abc', 'abstractmethod')}"
         end = ":" if doc else ": ..."
-        result = self._result(method, "AsyncIterator")
+        result = self._result(method, blocking=False)
         if self._is_offloaded(method):
             # An implementation returns a coroutine if it repeats `@in_thread`, and the result itself if it does not.
             result = self.names.refer("typing", "Any")
@@ -202,20 +202,20 @@ class ServiceClasses:
         yield from docstring(doc, 2 * INDENT)
 
     def _head(
-        self, keyword: str, method: MethodSpec, result: Node, end: str, stream: str | None = None
+        self, keyword: str, method: MethodSpec, result: Node, end: str, *, blocking: bool = False
     ) -> list[str]:
-        """Return the lines of a signature. A blocking stub passes "Iterable" as the type of a `stream` parameter."""
+        """Return the lines of a signature."""
         parameters: list[Node] = [_receiver(method)]
         for index, parameter in enumerate(method.parameters):
             if parameter.keyword_only and not any(p.keyword_only for p in method.parameters[:index]):
                 parameters.append("*")
-            parameters.append(self._parameter(method, index, parameter, stream))
+            parameters.append(self._parameter(method, index, parameter, blocking=blocking))
         return self.layout.signature(f"{keyword} {method.attribute}", parameters, result, INDENT, end)
 
-    def _parameter(self, method: MethodSpec, index: int, parameter: Parameter, stream: str | None) -> Node:
-        written = self._type(method, parameter.name, parameter.type, blocking=stream == "Iterable")
+    def _parameter(self, method: MethodSpec, index: int, parameter: Parameter, *, blocking: bool) -> Node:
+        written = self._type(method, parameter.name, parameter.type, blocking=blocking)
         if parameter.is_stream:
-            container = stream or self._declared_stream(method, parameter)
+            container = "Iterable" if blocking else self._declared_stream(method, parameter)
             written = subscript(self.names.refer("collections.abc", container), [written])
         label = f"{parameter.name}: "
         if parameter.default is REQUIRED:
@@ -233,19 +233,18 @@ class ServiceClasses:
                 return node
         return Labelled(label, written, f" = {self.constants.default(self.interface, method, index)}")
 
-    def _result(self, method: MethodSpec, stream: str) -> Node:
-        item = self._type(method, "return", method.result, blocking=stream == "Iterator")
-        return (
-            subscript(self.names.refer("collections.abc", stream), [item])
-            if method.kind.streams_out
-            else item
-        )
+    def _result(self, method: MethodSpec, *, blocking: bool) -> Node:
+        item = self._type(method, "return", method.result, blocking=blocking)
+        if not method.kind.streams_out:
+            return item
+        container = "Iterator" if blocking else "AsyncIterator"
+        return subscript(self.names.refer("collections.abc", container), [item])
 
     def _forward(self, method: MethodSpec, through: str) -> Iterator[str]:
         """Yield the body of a stub's method, which passes its arguments to `through`, such as ``self._call``."""
         arguments = tuple_of(parameter.name for parameter in method.parameters)
         receiver = _receiver(method)
-        start = "" if flat(self._result(method, "Iterator")) == "None" else "return "
+        start = "" if flat(self._result(method, blocking=True)) == "None" else "return "
         head = f"{start}{through.replace('self', receiver)}"
         yield from self.layout.lines(
             call(head, [self.constants.method(self.interface, method), arguments]), 2 * INDENT
