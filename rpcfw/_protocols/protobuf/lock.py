@@ -16,11 +16,13 @@ the numbers of the only class with its name, because a server can use those befo
 from __future__ import annotations
 
 import ast
+import copy
+import functools
 import json
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcfw._core.text.module_files import lock_path
 from rpcfw.errors import InterfaceError
@@ -34,6 +36,15 @@ _SUFFIX = re.compile(r"#\d+$")
 _HEAD = (
     '"""Protobuf field numbers, maintained by `rpcfw gen --lang proto`. Commit this file."""\n\n# fmt: off\n'
 )
+
+
+class _Content(NamedTuple):
+    """The content of a lock file. All locks of the file share it, so it must not be modified."""
+
+    table: dict[str, dict[str, int]]
+    uses: dict[str, set[str]]
+    ambiguous_names: set[str]
+    unique_names: set[str]
 
 
 class Lock:
@@ -62,16 +73,19 @@ class Lock:
         self.path = path
         self.exists = path is not None and path.exists()
         self._update = update
-        self.table, self.uses = _read(path) if path and self.exists else ({}, {})
+        content = _read(path) if path and self.exists else _Content({}, {}, set(), set())
+        if update:
+            content = copy.deepcopy(content)
+        self.table = dict(content.table)  # `numbers` adds the messages that have no fields
+        self.uses = content.uses
         self.current_entries: dict[str, Sequence[str]] = {}
         self.current_uses: dict[str, set[str]] = {}
         self.current_union_fields: dict[str, str] = {}
         self.class_keys: dict[object, str] = {}
         self.is_survey = False
         self._has_moved_members = False
-        keys = set(self.table).union(*self.uses.values())
-        self._ambiguous_names = {class_name(key) for key in keys if _SUFFIX.search(key)}
-        self._unique_names = keys - self._ambiguous_names
+        self._ambiguous_names = content.ambiguous_names
+        self._unique_names = content.unique_names
 
     def key(self, place: str, name: str, cls: object) -> str:
         """Return the key of the class at a place, and record that use."""
@@ -180,23 +194,31 @@ def _literal(value: Any, indent: str = "") -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-def _read(path: Path) -> tuple[dict[str, dict[str, int]], dict[str, set[str]]]:
+def _read(path: Path) -> _Content:
     try:
-        match ast.parse(path.read_bytes(), path.name).body:
-            case [*_, ast.Assign(targets=[ast.Name(id="LOCK")], value=value)]:
-                document = ast.literal_eval(value)
-            case _:
-                raise ValueError("it must end with an assignment to LOCK")
-        if document["format"] not in (_FORMAT, _FORMAT_WITH_NAMESAKES):
-            raise ValueError(f"format {document['format']!r} requires a newer version of rpcfw")
-        numbers: dict[str, dict[str, int]] = document["numbers"]
-        for key, entries in numbers.items():
-            values = list(entries.values())
-            if len(set(values)) < len(values) or not all(type(each) is int and each > 0 for each in values):
-                raise ValueError(f"the numbers of {key} must be distinct positive integers")
-        uses = {place: set(names) for place, names in document["uses"].items()}
-        if not all(isinstance(name, str) for name in set(numbers).union(*numbers.values(), *uses.values())):
-            raise ValueError("all names must be strings")
+        return _parse(path.read_bytes(), path.name)
     except (OSError, SyntaxError, ValueError, LookupError, TypeError, AttributeError) as error:
         raise InterfaceError(f"cannot read the lock file {path}: {error}") from error
-    return numbers, uses
+
+
+@functools.lru_cache(maxsize=128)
+def _parse(source: bytes, file_name: str) -> _Content:
+    """Return the content of a lock file. It is cached by the file's bytes, because every service reads the file."""
+    match ast.parse(source, file_name).body:
+        case [*_, ast.Assign(targets=[ast.Name(id="LOCK")], value=value)]:
+            document = ast.literal_eval(value)
+        case _:
+            raise ValueError("it must end with an assignment to LOCK")
+    if document["format"] not in (_FORMAT, _FORMAT_WITH_NAMESAKES):
+        raise ValueError(f"format {document['format']!r} requires a newer version of rpcfw")
+    numbers: dict[str, dict[str, int]] = document["numbers"]
+    for key, entries in numbers.items():
+        values = list(entries.values())
+        if len(set(values)) < len(values) or not all(type(each) is int and each > 0 for each in values):
+            raise ValueError(f"the numbers of {key} must be distinct positive integers")
+    uses = {place: set(names) for place, names in document["uses"].items()}
+    keys = set(numbers).union(*uses.values())
+    if not all(isinstance(name, str) for name in keys.union(*numbers.values())):
+        raise ValueError("all names must be strings")
+    ambiguous_names = {class_name(key) for key in keys if _SUFFIX.search(key)}
+    return _Content(numbers, uses, ambiguous_names, unique_names=keys - ambiguous_names)
