@@ -225,6 +225,23 @@ def test_files_saved_by_windows_tools_are_read(tmp_path, encoding):
     assert '"""Café"""' in {file.path.name: file.text for file in files}["b.py"]
 
 
+def test_cr_ends_a_line_only_in_files_that_mostly_use_it(tmp_path):
+    lines = [
+        "// Shop",
+        'syntax = "proto3";',
+        'import "b.proto";',
+        "// An order",
+        "message A { B b = 1; }",
+        "",
+    ]
+    (tmp_path / "a.proto").write_text("\r".join(lines) + "\n", newline="")
+    (tmp_path / "b.proto").write_text('syntax = "proto3";\n// A stray\rreturn\nmessage B {}\n', newline="")
+    files, _ = generate_from_proto([tmp_path / "a.proto"], Path("api"))
+    texts = {file.path.name: file.text for file in files}
+    assert 'class A:\n    """An order"""' in texts["a.py"]
+    assert "class B:" in texts["b.py"]
+
+
 def test_errors_name_the_file_and_line(tmp_path):
     (tmp_path / "a.proto").write_text('syntax = "proto3";\nimport "missing.proto";\n')
     with pytest.raises(CodegenError, match=r"(?s)a\.proto:2:1: .*with -I"):

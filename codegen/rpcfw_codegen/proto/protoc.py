@@ -115,7 +115,7 @@ def _imports(text: str) -> list[str]:
 
 
 def _read(path: Path) -> str:
-    """Return the text of a file in UTF-8, UTF-16 or Windows-1252."""
+    """Return the text of a file in UTF-8, UTF-16 or Windows-1252, with LF line ends."""
     try:
         data = path.read_bytes()
     except OSError as error:
@@ -125,4 +125,7 @@ def _read(path: Path) -> str:
         text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
     except UnicodeDecodeError:
         text = data.decode("cp1252", errors="replace")
-    return text.replace("\r\n", "\n")
+    text = text.replace("\r\n", "\n")
+    # In a file with LF line ends, a stray CR must not end a comment, because protoc would read the rest as code.
+    has_cr_line_ends = text.count("\r") > text.count("\n")
+    return text.replace("\r", "\n") if has_cr_line_ends else text
