@@ -11,6 +11,7 @@ from typing import Literal
 
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.generate import GeneratedFile
+from rpcfw_codegen.names import Place
 from rpcfw_codegen.proto.lock_files import is_lock
 
 _MARK = re.compile(
@@ -22,7 +23,9 @@ _HEAD_COMMENTS = re.compile(r"^(# Source folder: .*\n)?# fmt: off\n\n", re.MULTI
 """Matches the comments of a module from a .proto file. The folder may differ in CI, and older modules have neither."""
 _TRY_IMPORTS = re.compile(r"^try:\n|^except .*\n.*\n +raise\n", re.MULTILINE)
 """Matches the `try` statement around a package's imports, which older files lack."""
-_IMPORT = re.compile(r"^ *from \S+ import (?:\([^)]*\)|.*)", re.MULTILINE)
+_IMPORT = re.compile(r"^ *(?:from (\S+) )?import (\([^)]*\)|.*)\n+", re.MULTILINE)
+"""Matches an import statement and the blank lines after it. The groups are the module, if any, and the names."""
+_IMPORT_BLOCK = re.compile(f"(?:{_IMPORT.pattern})+", re.MULTILINE)
 _HEAD_CHARACTERS = 2_000
 
 
@@ -52,18 +55,17 @@ def write(files: Sequence[GeneratedFile]) -> list[Path]:
     Raises:
         CodegenError: If an existing file was not generated from the same module or package. No files are written.
     """
-    changes = _changes(files)
-    texts = {file.path: file.text for file in files}
-    for change in changes:
-        if change.reason == "left over":
-            change.path.unlink()
-        else:
-            change.path.parent.mkdir(parents=True, exist_ok=True)
-            change.path.write_text(texts[change.path], encoding="utf-8", newline="\n")
-    for folder in sorted({change.path.parent for change in changes}, reverse=True):  # subfolders come first
+    changed = _changed(files)
+    leftovers = _leftovers(files)
+    for path in leftovers:
+        path.unlink()
+    for file in changed:
+        file.path.parent.mkdir(parents=True, exist_ok=True)
+        file.path.write_text(file.text, encoding="utf-8", newline="\n")
+    for folder in sorted({path.parent for path in leftovers}, reverse=True):  # subfolders come first
         if not any(folder.iterdir()):
             folder.rmdir()
-    return [change.path for change in changes]
+    return sorted([*leftovers, *(file.path for file in changed)])
 
 
 def stale(files: Sequence[GeneratedFile]) -> list[StaleFile]:
@@ -72,48 +74,68 @@ def stale(files: Sequence[GeneratedFile]) -> list[StaleFile]:
     Raises:
         CodegenError: If an existing file was not generated from the same module or package.
     """
-    current = {file.path for file in files if _has_same_code(file)}
-    return [change for change in _changes(files) if change.path not in current]
-
-
-def _has_same_code(file: GeneratedFile) -> bool:
-    return _code_of(_read(file.path) or "") == _code_of(file.text)
-
-
-def _code_of(text: str) -> str:
-    """Return a file's text without the details that earlier releases wrote differently, such as wrapped imports."""
-    text = _TRY_IMPORTS.sub("", _HEAD_COMMENTS.sub("", text))
-    text = text.replace("\n\n\n", "\n\n")
-    return _IMPORT.sub(lambda statement: " ".join(re.findall(r"[\w.]+", statement[0])), text)
-
-
-def _changes(files: Sequence[GeneratedFile]) -> list[StaleFile]:
     found: list[StaleFile] = []
-    for file in files:
+    for file in _changed(files):
         present = _read(file.path)
-        if present == file.text:
-            continue
-        if present is not None:
-            _check_ours(file, present)
-        reason: Literal["stale", "missing"] = "stale" if present is not None else "missing"
-        found.append(StaleFile(file.path, reason, _diff(file.path, present or "", file.text), file.command))
+        if present is None:
+            found.append(StaleFile(file.path, "missing", _diff(file.path, "", file.text), file.command))
+        elif _code_of(present, file.path) != _code_of(file.text, file.path):
+            found.append(StaleFile(file.path, "stale", _diff(file.path, present, file.text), file.command))
     for path in _leftovers(files):
         removal = _diff(path, _read(path) or "", "")
         found.append(StaleFile(path, "left over", removal, files[0].command))
     return sorted(found, key=lambda change: change.path)
 
 
+def _code_of(text: str, path: Path) -> str:
+    """Return a file's text without the details that depend on the release, or on where the source is installed."""
+    text = _MARK.sub(lambda mark: mark[0].replace(f"gen {mark[2]} ", "gen ", 1), text, count=1)
+    text = _TRY_IMPORTS.sub("", _HEAD_COMMENTS.sub("", text))
+    text = text.replace("\n\n\n", "\n\n")
+    return _IMPORT_BLOCK.sub(lambda block: _normalized_imports(block[0], path), text)
+
+
+def _normalized_imports(block: str, path: Path) -> str:
+    """Return import statements in sorted order and unwrapped. Those from the file's own package become relative."""
+    folders = path.resolve().parent.parts
+    statements: list[str] = []
+    for module, names in _IMPORT.findall(block):
+        top = module.partition(".")[0]
+        start = max((index for index, folder in enumerate(folders) if folder == top), default=len(folders))
+        spelled = Place(".".join(folders[start:])).spell(module)
+        statements.append(" ".join([spelled, *re.findall(r"[\w.]+", names)]))
+    return "\n".join([*sorted(statements), ""])
+
+
+def _changed(files: Sequence[GeneratedFile]) -> list[GeneratedFile]:
+    """Return the files whose text on disk is missing or different. Raises CodegenError if one is not ours."""
+    changed: list[GeneratedFile] = []
+    for file in files:
+        present = _read(file.path)
+        if present != file.text:
+            _check_ours(file, present or "")
+            changed.append(file)
+    return changed
+
+
 def _leftovers(files: Sequence[GeneratedFile]) -> list[Path]:
     """Return the generated files on disk whose source is gone."""
-    modules = [file.path for file in files if file.path.suffix == ".py" and not is_lock(file.path.name)]
-    leftovers = {path for file in files for path in file.leftovers if path.exists()}
-    for folder in {path.parent for path in modules}:
-        for path in sorted(set(folder.glob("*.py")) - {file.path for file in files}):
+    paths = {file.path for file in files}
+    # The files of one command share one tuple.
+    declared = {id(file.leftovers): file.leftovers for file in files}
+    leftovers = {path for each in declared.values() for path in each if path.exists()}
+    for folder in {path.parent for path in paths if path.suffix == ".py" and not is_lock(path.name)}:
+        for path in set(folder.glob("*.py")) - paths:
             if _is_related(_target_in(_read(path) or ""), _target_in(files[0].text)):
                 leftovers.add(path)
     # If the file system ignores case, the old name of a file may still refer to a current file.
-    current = [file.path for file in files if file.path.exists()]
-    return [path for path in leftovers if not any(map(path.samefile, current))]
+    current = {_identity(path) for path in paths if path.exists()}
+    return [path for path in leftovers if _identity(path) not in current]
+
+
+def _identity(path: Path) -> tuple[int, int]:
+    status = path.stat()
+    return status.st_dev, status.st_ino
 
 
 def _read(path: Path) -> str | None:

@@ -111,3 +111,28 @@ def test_a_schema_or_a_url_is_rejected_with_the_alternatives(project: Project, t
 def test_a_module_may_be_named_json(shop: Project) -> None:
     shop.module("shop/json.py", ORDERS)
     assert "json.py" in shop.generate("shop.json", "stubs")
+
+
+@pytest.mark.parametrize("output", ["stubs", "libs/shop/stubs"])
+@pytest.mark.parametrize("is_project", [True, False])
+def test_the_check_ignores_where_the_contract_is_installed(
+    project: Project, monkeypatch: pytest.MonkeyPatch, output: str, is_project: bool
+) -> None:
+    if is_project or output != "stubs":
+        project.module("pyproject.toml", "", head="")
+    project.module("site-packages/rpcfw.py", "", head="")
+    for root in ("libs", "site-packages"):
+        project.package(f"{root}/shop")
+        project.module(f"{root}/shop/contract.py", ORDERS)
+    monkeypatch.syspath_prepend(project.root / "libs")
+    project.write("shop", output)
+    monkeypatch.syspath_prepend(project.root / "site-packages")
+    assert stale(project.files("shop", output)) == []
+
+    project.module("site-packages/shop/orders.py", "")
+    project.module(
+        "site-packages/shop/contract.py",
+        ORDERS,
+        head="from typing import *\nimport rpcfw\nfrom shop.orders import Order\n",
+    )
+    assert [file.path.name for file in stale(project.files("shop", output))] == ["contract.py"]
