@@ -31,16 +31,16 @@ def source_folders(roots: Sequence[Path], output: Path) -> dict[Path, str]:
 
 def leftover_modules(output: Path, folders: dict[Path, str], current: Collection[Path]) -> list[Path]:
     """Return the modules whose .proto file has left one of the `source_folders`, and the packages of only those."""
-    found = [
+    found = {
         path for path in output.rglob("*.py") if path not in current and _is_orphan(path, output, folders)
-    ]
+    }
     packages = {output / parent for path in found for parent in path.relative_to(output).parents}
-    for package in sorted(packages, reverse=True):  # subpackages come first
+    in_use = {parent for path in current for parent in path.parents}
+    for package in sorted(packages - in_use, reverse=True):  # subpackages come first
         init = package / "__init__.py"
-        remaining = {*package.rglob("*.py"), *(path for path in current if path.is_relative_to(package))}
-        if remaining - {*found} == {init} and _text(init) == PACKAGE_TEXT:
-            found.append(init)
-    return found
+        if set(package.rglob("*.py")) - found == {init} and _text(init) == PACKAGE_TEXT:
+            found.add(init)
+    return sorted(found)
 
 
 def _is_orphan(path: Path, output: Path, folders: dict[Path, str]) -> bool:
@@ -49,7 +49,7 @@ def _is_orphan(path: Path, output: Path, folders: dict[Path, str]) -> bool:
         return False
     name, folder = source.groups()
     # The module has another name if there was also a folder with the file's name.
-    spellings = [module_path(name, others) for others in ([], [f"{name.removesuffix('.proto')}/"])]
+    spellings = [module_path(name, others) for others in ([], [name.removesuffix(".proto")])]
     if path.relative_to(output).with_suffix("").parts not in spellings:
         return False
     return folder in folders.values() and not any((root / name).exists() for root in folders)

@@ -9,7 +9,7 @@ import base64
 import textwrap
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet
@@ -20,8 +20,8 @@ from rpcfw_codegen.docstrings import docstring
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.layout import SourceLayout
 from rpcfw_codegen.names import Names, Place
-from rpcfw_codegen.proto import names
 from rpcfw_codegen.proto.custom_options import error_statuses, has_validation_rules
+from rpcfw_codegen.proto.names import ProtoNames, error_names, method_names
 from rpcfw_codegen.proto.routes import Routes
 
 _SCALARS: Final = {"DOUBLE": "float", "FLOAT": "float", "BOOL": "bool", "STRING": "str", "BYTES": "bytes"}
@@ -39,6 +39,7 @@ _CHILDREN: Final = {
     "ServiceDescriptorProto": ("method",),
 }
 _WIDTH: Final = 110
+_BASE64_WIDTH: Final = _WIDTH - len('    ""')
 
 
 def python_modules(
@@ -51,18 +52,21 @@ def python_modules(
     pool: Any = descriptor_pool.DescriptorPool()
     for file in files:
         pool.Add(file)
-    protos = {file.name: file for file in files}
+    protos = {file.name: _Proto(position, file) for position, file in enumerate(files)}
+    names = ProtoNames(protos)
     texts: dict[Path, str] = {}
     warnings: list[str] = []
     pending = list(wanted)
+    seen = set(wanted)
     for name in pending:
-        module = _Module(pool.FindFileByName(name), protos, warnings)
+        module = _Module(pool.FindFileByName(name), protos, names, warnings)
         path = Path(*module.path).with_suffix(".py")
         if path in texts:
             raise CodegenError(f"{name} and another file would both generate {path}; rename one of them")
         folder = next((text for root, text in folders.items() if (root / name).is_file()), "")
         texts[path] = module.text(folder)
-        pending += [used for used in module.used if used not in pending]
+        pending += [used for used in module.used if used not in seen]
+        seen.update(module.used)
     if with_rules := [name for name in pending if has_validation_rules(pool.FindFileByName(name))]:
         warnings.append(
             f"rpcfw does not enforce the validate.rules and buf.validate options in {', '.join(with_rules)}; "
@@ -71,21 +75,30 @@ def python_modules(
     return texts, warnings
 
 
+class _Proto(NamedTuple):
+    """A compiled file, and its position in dependency order."""
+
+    position: int
+    file: FileDescriptorProto
+
+
 class _Module:
     """Writes one module. A `scope` holds the attributes of the enclosing class, which hide the module's names."""
 
-    def __init__(self, file: Any, protos: dict[str, FileDescriptorProto], warnings: list[str]) -> None:
-        self.path = names.module_path(file.name, protos)
+    def __init__(self, file: Any, protos: dict[str, _Proto], names: ProtoNames, warnings: list[str]) -> None:
+        self.path = names.module_path(file.name)
         self.used: dict[str, str] = {}
         """The alias of each imported file's module."""
         self._file = file
         self._protos = protos
         self._warnings = warnings
-        self._routes = Routes(warnings)
-        self._comments = _comments(protos[file.name])
+        self._names = names
+        self._routes = Routes(names, warnings)
+        self._comments = _comments(protos[file.name].file)
         self._imports: set[str] = set()
         # The aliases of the module-level names that a class attribute hides.
         self._hidden: dict[str, str] = {}
+        self._aliases = {"_DESCRIPTORS"}  # the private names that are taken
         self._bound: list[str] = []  # the source lines that map the name of each message to its class
 
     def text(self, source_folder: str) -> str:
@@ -97,7 +110,8 @@ class _Module:
         blocks.append([f"{alias} = {name}" for name, alias in sorted(self._hidden.items())])
         if services or self._bound:
             self._imports.add("rpcfw.grpc")
-            lines = textwrap.wrap(self._descriptors(), _WIDTH - len('    ""'))
+            data = self._descriptors()
+            lines = [data[start : start + _BASE64_WIDTH] for start in range(0, len(data), _BASE64_WIDTH)]
             marker = [
                 "_DESCRIPTORS = rpcfw.grpc.ProtoDescriptors(",
                 *(f'    "{line}"' for line in lines),
@@ -126,16 +140,19 @@ class _Module:
         # The imports are relative, so the name of the output package does not matter.
         imported = Names(Place(".".join(["here", *self.path[:-1]])))
         for file, alias in self.used.items():
-            *package, module = names.module_path(file, self._protos)
+            *package, module = self._names.module_path(file)
             imported.add_alias(".".join(["here", *package]), module, alias)
         return imported.imports(SourceLayout(_WIDTH))
 
     def _descriptors(self) -> str:
         """Return the file and its imports without comments, as base64."""
-        needed = [self._file.name]
-        for name in needed:
-            needed += [each for each in self._protos[name].dependency if each not in (*needed, *BUILT_IN)]
-        files = FileDescriptorSet(file=[proto for name, proto in self._protos.items() if name in needed])
+        needed = {self._file.name}
+        pending = [self._file.name]
+        while pending:
+            imported = set(self._protos[pending.pop()].file.dependency).difference(needed, BUILT_IN)
+            needed |= imported
+            pending += imported
+        files = FileDescriptorSet(file=[each.file for each in sorted(self._protos[name] for name in needed)])
         for file in files.file:
             file.ClearField("source_code_info")
         return base64.b64encode(files.SerializeToString(deterministic=True)).decode()
@@ -145,15 +162,15 @@ class _Module:
 
     def _enum(self, enum: Any) -> list[str]:
         lines: list[str] = []
-        for value, name in zip(enum.values, names.member_names(enum).values(), strict=True):
+        for value, name in zip(enum.values, self._names.members(enum).values(), strict=True):
             lines += [f"    {name} = {value.number}", *self._doc(f"{enum.full_name}.{value.name}")]
-        head = f"class {names.class_path(enum)[-1]}({self._global('rpcfw.grpc.ProtoEnum')}):"
+        head = f"class {self._names.class_path(enum)[-1]}({self._global('rpcfw.grpc.ProtoEnum')}):"
         return [head, *_joined([self._doc(enum.full_name), lines])]
 
     def _error_functions(self) -> Iterator[list[str]]:
         """Yield a constructor and a predicate for each enum value that is a Kratos error."""
         statuses = dict(error_statuses(self._file))
-        for value, stem in names.error_names(self._file, statuses).items():
+        for value, stem in error_names(self._file, statuses).items():
             full_name = f"{value.type.full_name}.{value.name}"
             status = statuses[value]
             if status not in ERROR_STATUSES:
@@ -181,18 +198,19 @@ class _Module:
             ]
 
     def _message(self, message: Any) -> list[str]:
-        attributes = names.attribute_names(message)
-        self._bound.append(f'        "{message.full_name}": {".".join(names.class_path(message))},')
+        attributes = self._names.attributes(message)
+        self._bound.append(f'        "{message.full_name}": {".".join(self._names.class_path(message))},')
         nested = [self._enum(each) for each in message.enum_types]
         nested += [self._message(each) for each in message.nested_types if not each.GetOptions().map_entry]
+        scope = set(attributes.values())
         fields: list[str] = []
         for field in message.fields:
-            fields.append(f"    {attributes[field.name]}: {self._field(field, attributes.values())}")
+            fields.append(f"    {attributes[field.name]}: {self._field(field, scope)}")
             fields += self._doc(field.full_name, _note(field))
         indented = [[f"    {line}".rstrip() for line in lines] for lines in nested]
         return [
             f"@{self._global('dataclasses.dataclass')}(kw_only=True, slots=True)",
-            f"class {names.class_path(message)[-1]}:",
+            f"class {self._names.class_path(message)[-1]}:",
             *(_joined([self._doc(message.full_name), *indented, fields]) or ["    pass"]),
         ]
 
@@ -211,12 +229,10 @@ class _Module:
         enum = field.enum_type
         if enum is None or enum.full_name == "google.protobuf.NullValue":
             return f"{declared} = {_ZEROS[declared.removeprefix('builtins.')]}"
-        zero = next(iter(names.member_names(enum).values()))
+        zero = next(iter(self._names.members(enum).values()))
         if enum.containing_type == field.containing_type:
-            return f"{declared} = {names.class_path(enum)[-1]}.{zero}"
-        if enum.file != self._file or (
-            enum.containing_type is None and declared not in self._hidden.values()
-        ):
+            return f"{declared} = {self._names.class_path(enum)[-1]}.{zero}"
+        if enum.file != self._file or (enum.containing_type is None and declared not in self._aliases):
             return f"{declared} = {declared}.{zero}"
         # The enum's outer class or alias may not be defined yet when this class body runs, so look it up later.
         return f"{declared} = dataclasses.field(default_factory=lambda: {declared}.{zero})"
@@ -239,11 +255,11 @@ class _Module:
             )
         if well_known == "ListValue":
             return f"{self._global('list', scope)}[{self._global('typing.Any')}]"
-        path, file = names.class_path(descriptor), descriptor.file.name
+        path, file = self._names.class_path(descriptor), descriptor.file.name
         if file == self._file.name:
             return ".".join([self._visible(path[0], scope), *path[1:]])
         if file not in self.used:
-            self.used[file] = self._alias(names.module_path(file, self._protos)[-1])
+            self.used[file] = self._alias(self._names.module_path(file)[-1])
         return ".".join([self.used[file], *path])
 
     def _global(self, name: str, scope: Collection[str] = ()) -> str:
@@ -262,18 +278,20 @@ class _Module:
 
     def _alias(self, name: str) -> str:
         alias = f"_{name}"
-        while alias in (*self.used.values(), *self._hidden.values(), "_DESCRIPTORS"):
+        while alias in self._aliases:
             alias += "_"
+        self._aliases.add(alias)
         return alias
 
     def _service(self, service: Any) -> list[str]:
         self._imports |= {"rpcfw", "rpcfw.grpc"}
-        attributes = names.method_names(service)
-        methods = [self._method(each, attributes[each.name], attributes.values()) for each in service.methods]
+        attributes = method_names(service)
+        scope = set(attributes.values())
+        methods = [self._method(each, attributes[each.name], scope) for each in service.methods]
         return [
             f'@rpcfw.service("{service.full_name}")',
             "@_DESCRIPTORS",
-            f"class {names.top_level_names(self._file)[service.name]}({self._global('typing.Protocol')}):",
+            f"class {self._names.top_level(self._file)[service.name]}({self._global('typing.Protocol')}):",
             *_joined([self._doc(service.full_name), *methods]),
         ]
 

@@ -1,0 +1,131 @@
+"""The work of `rpcfw gen --from-proto` grows in proportion to its input, and a server parses a lock file once."""
+
+import ast
+import cProfile
+import difflib
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+
+import rpcfw
+import rpcfw.grpc
+from rpcfw._protocols.protobuf.lock import Lock
+from rpcfw_codegen import GeneratedFile, generate_proto, write
+from rpcfw_codegen.proto.leftovers import PACKAGE_TEXT, leftover_modules
+from rpcfw_codegen.proto.modules import python_modules
+
+
+def proto(name="shop.proto", **definitions):
+    return FileDescriptorProto(name=name, syntax="proto3", **definitions)
+
+
+def message(name, field_types=(), **definitions):
+    fields = [{"name": f"f{n}", "number": n + 1, "type_name": each} for n, each in enumerate(field_types)]
+    return {"name": name, "field": fields, **definitions}
+
+
+def many_methods(count):
+    methods = [{"name": f"Get{n}", "input_type": f".M{n}", "output_type": ".M0"} for n in range(count)]
+    messages = [message(f"M{n}") for n in range(count)]
+    return [proto(message_type=messages, service=[{"name": "Shop", "method": methods}])]
+
+
+def many_messages(count):
+    return [proto(message_type=[message(f"M{n}", [".M0"]) for n in range(count)])]
+
+
+def many_nested_types(count):
+    nested = [message(f"N{n}") for n in range(count)]
+    return [proto(message_type=[message("M", [f".M.N{n}" for n in range(count)], nested_type=nested)])]
+
+
+def many_enum_values(count):
+    enum = {"name": "E", "value": [{"name": f"V{n}", "number": n} for n in range(count)]}
+    return [proto(enum_type=[enum], message_type=[message("M", [".E"] * count)])]
+
+
+def many_files(count):
+    return [proto(f"f{n}.proto", message_type=[message(f"M{n}")]) for n in range(count)]
+
+
+def calls_of(function, *arguments):
+    profile = cProfile.Profile()
+    profile.runcall(function, *arguments)
+    return sum(entry.callcount for entry in profile.getstats())
+
+
+@pytest.mark.parametrize(
+    "files_of", [many_methods, many_messages, many_nested_types, many_enum_values, many_files]
+)
+def test_generating_modules_is_linear(files_of):
+    def calls(count):
+        files = files_of(count)
+        return calls_of(python_modules, files, [file.name for file in files], {})
+
+    calls(1)  # compiles regular expressions
+    assert calls(200) < 5 * calls(50)
+
+
+def test_replacing_many_packages_is_linear(tmp_path):
+    def replace(output, count):
+        current = {output / f"new{n}/a.py" for n in range(count)}
+        leftovers = tuple(leftover_modules(output, {tmp_path: ".."}, current))
+        assert len(leftovers) == 2 * count
+        write([GeneratedFile(path, "", "", leftovers) for path in current])
+
+    def calls(count):
+        output = tmp_path / f"api{count}"
+        for n in range(count):
+            (output / f"old{n}").mkdir(parents=True)
+            (output / f"old{n}/__init__.py").write_text(PACKAGE_TEXT)
+            head = f'Made by `rpcfw gen --from-proto old{n}/a.proto`.\n"""\n\n# Source folder: ..\n'
+            (output / f"old{n}/a.py").write_text(head)
+        return calls_of(replace, output, count)
+
+    assert calls(40) < 5 * calls(10)
+
+
+def test_writing_computes_no_diff(tmp_path):
+    with mock.patch.object(difflib, "unified_diff") as unified_diff:
+        write([GeneratedFile(tmp_path / "a.py", "x = 1\n", "")])
+    unified_diff.assert_not_called()
+
+
+SERVICE = """
+@rpcfw.service("scaling.Orders{0}")
+class Orders{0}:
+    async def get(self, order: Order) -> Order:
+        return order
+"""
+
+
+@pytest.fixture
+def lock_file(project, monkeypatch):
+    monkeypatch.chdir(project.root)
+    project.module("many_services.py", "".join(map(SERVICE.format, range(3))))
+    write(generate_proto("many_services", Path("protos")))
+    return project.root / "many_services_proto_lock.py"
+
+
+async def test_the_services_of_a_module_share_one_parse_of_its_lock_file(project, lock_file):
+    module = project.load("many_services")
+    services = [module.Orders0(), module.Orders1(), module.Orders2()]
+    with mock.patch.object(ast, "parse", wraps=ast.parse) as parse:
+        async with rpcfw.serve(*services, listen="tcp://127.0.0.1:0", protocols=[rpcfw.grpc.Grpc()]):
+            pass
+    assert sum(lock_file.name in call.args for call in parse.call_args_list) == 1
+
+
+def test_a_lock_file_that_changed_is_read_again(lock_file):
+    assert Lock(lock_file).numbers("Order", ["int64 id"]) == ([1], [])
+    lock_file.write_text(lock_file.read_text().replace('"int64 id": 1', '"int64 id": 7'))
+    assert Lock(lock_file).numbers("Order", ["int64 id"]) == ([7], [])
+
+
+@pytest.mark.parametrize(("update", "key", "entries"), [(True, "Order", ["bool new"]), (False, "Empty", [])])
+def test_using_a_lock_does_not_change_another_of_the_same_file(lock_file, update, key, entries):
+    before = Lock(lock_file).table.get(key, {}).copy() or None
+    Lock(lock_file, update=update).numbers(key, entries)
+    assert Lock(lock_file).table.get(key) == before
