@@ -46,6 +46,7 @@ from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observation import attached, check_observers
 from rpcfw._core.observers.observer import Observer
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._protocols.calls import attempts
 from rpcfw._protocols.calls.keepalive import OPTIONS, Keepalive
 from rpcfw._protocols.calls.stub import PinAware, ReplicationAware, make_stub, wrong_loop
 from rpcfw._protocols.native.client.channel import Channel
@@ -61,7 +62,7 @@ from rpcfw.router import ToLeader
 from rpcfw.transport import Transport, default_transports
 
 S = TypeVar("S")
-DEFAULT_TIMEOUT_S = 10.0
+DEFAULT_TIMEOUT_S = attempts.DEFAULT_TIMEOUT_S
 _CANCELLED_CLOSE_S = 5.0
 
 

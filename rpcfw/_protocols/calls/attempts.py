@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Awaitable
 from typing import Any, Protocol
 
-from rpcfw._core.call import Call, Recover
+from rpcfw._core.call import Call, Recover, serving
+from rpcfw._core.failures.public import public_view, with_advice
 from rpcfw._core.idempotency_keys import KEY, MEMORY, check_uncached_key, is_replicated_method
 from rpcfw._core.references import REFERENCE_KEY
 from rpcfw.errors import Code, Origin, RpcError
+
+DEFAULT_TIMEOUT_S = 10.0
+TIMEOUT_ADVICE = "to wait longer, use rpcfw.with_options(stub, timeout_s=...)"
 
 
 class Unsent(RpcError):
@@ -47,9 +52,22 @@ def next_attempt(
         return None
     # An error from this client can contain server addresses, which a server must not pass on to its own callers.
     error.names_nodes = error.origin is not Origin.REMOTE
+    if error.code is Code.DEADLINE_EXCEEDED and _needs_timeout_advice(call, began, error):
+        with_advice(error, TIMEOUT_ADVICE)
     if above is not None and isinstance(error, Unsent | Abandoned):
         return above.call_again(call, recover, error)
     return None if recover is None else recover(call, began, error)
+
+
+def _needs_timeout_advice(call: Call, began: float, error: RpcError) -> bool:
+    """Return whether a call has run into the default timeout, and its error has no advice yet."""
+    # In a handler, the deadline may be inherited, and the error may reach callers who cannot change the timeout.
+    if serving() is not None or public_view(error) is not None:
+        return False
+    # The server's error can arrive just before the deadline. An earlier one reports some other timeout.
+    has_expired = call.remaining_s(asyncio.get_running_loop()) < 0.01
+    # Rounding allows for the time that it took to connect.
+    return has_expired and round(call.deadline - began, 0) == DEFAULT_TIMEOUT_S
 
 
 def unsent_error(message: str, *, has_waited: bool) -> Unsent:

@@ -10,6 +10,7 @@ import pytest
 
 import rpcfw
 from rpcfw import CallKind, Code, ConnectionLimits, Endpoint, Origin, RpcError
+from rpcfw._core.failures.public import public_view
 from rpcfw._protocols.native.wire.frames import END, HELLO, REQUEST, frame
 from rpcfw._protocols.native.wire.handshake import Hello
 from tests.support.contract import KINDS, Contract, Service, Step, call
@@ -118,6 +119,51 @@ async def test_only_unary_calls_have_the_clients_timeout() -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(3600):
                 await call(stub, kind, Step.WAIT)
+    await harness.close()
+
+
+@pytest.mark.parametrize("options", [{}, {"cluster": rpcfw.ClusterOptions()}], ids=["direct", "cluster"])
+@virtual_time
+async def test_only_the_error_at_the_default_timeout_names_the_option(options: dict[str, Any]) -> None:
+    harness = Harness("mem")
+    _, stub, _ = await begin(harness, **options)
+    for _ in range(2):  # a method's first call takes another path
+        with pytest.raises(RpcError) as caught:
+            await stub.one(Step.WAIT)
+        assert (caught.value.code, caught.value.details) == (Code.DEADLINE_EXCEEDED, {})
+        assert caught.value.message.count("timeout_s") == 1
+        view = public_view(caught.value)
+        assert view is not None
+        assert "timeout_s" not in view.message
+    for timeout_s in (3, 30):
+        with pytest.raises(RpcError) as caught:
+            await within(stub, timeout_s).one(Step.WAIT)
+        assert "timeout_s" not in caught.value.message
+    await harness.close()
+
+
+@virtual_time
+async def test_the_timeout_of_another_call_does_not_name_the_option() -> None:
+    harness = Harness("mem")
+    _, backend, _ = await begin(harness)
+    messages = []
+
+    @rpcfw.service
+    class Relay:
+        async def wait(self) -> None:
+            try:
+                await backend.one(Step.WAIT)
+            except RpcError as error:
+                messages.append(error.message)
+
+        async def fail(self) -> None:
+            raise RpcError(Code.DEADLINE_EXCEEDED, "the database is slow")
+
+    relay = harness.connect(await harness.serve(Relay())).stub(Relay)
+    await rpcfw.with_options(relay, timeout_s=30).wait()
+    assert "timeout_s" not in messages[0]
+    with pytest.raises(RpcError, match=r"the database is slow$"):
+        await relay.fail()
     await harness.close()
 
 
