@@ -123,10 +123,31 @@ def _report_usage_error(error: Any, *, as_json: bool) -> NoReturn:
 
 
 def _usage_message(error: Any) -> str:
-    """Return the text of a usage error. Some versions of Typer garble the suggestions for an unknown option."""
-    if type(error).__name__ == "NoSuchOption" and error.possibilities:
-        return f"No such option: {error.option_name} (Possible options: {', '.join(sorted(error.possibilities))})"
-    return str(error.format_message())
+    """Return the text of a usage error, with a fix for an unknown option."""
+    if type(error).__name__ != "NoSuchOption":
+        return str(error.format_message())
+    typed = error.option_name
+    message = f"No such option: {typed}"
+    parameters = error.ctx.command.params if error.ctx is not None else []
+    known = {name for parameter in parameters for name in parameter.opts}
+    if typed in ("--host", "--port"):
+        for option in ("--listen", "--endpoint"):
+            if option in known:
+                return f"{message}; use {option} HOST:PORT"
+    if similar := [option for option in error.possibilities or () if _is_similar(typed, option)]:
+        message += f" (Possible options: {', '.join(sorted(similar))})"
+    if "--args" in known and typed.startswith("--"):
+        name = typed.removeprefix("--").replace("-", "_")
+        message += f"; to pass an argument to the method, write {name}=VALUE"
+    return message
+
+
+def _is_similar(typed: str, option: str) -> bool:
+    """Return whether two options have similar names. Typer also counts the dashes, so that --name resembles --ca."""
+    import difflib
+
+    typed, option = typed.lstrip("-"), option.lstrip("-")
+    return typed in option or difflib.SequenceMatcher(a=typed, b=option).ratio() >= 0.6
 
 
 def _page(command: Any, ctx: Any) -> Iterator[str]:

@@ -75,6 +75,12 @@ class _Root(Group):
         options["commands"] = _Commands()
         super().__init__(**options)
 
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Find the subcommand. For `serve`, the name of the Python function, Typer would suggest `services`."""
+        if args[0] in ("serve", "server", "start") and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}. Did you mean 'run'?")
+        return super().resolve_command(ctx, args)
+
 
 app = typer.Typer(
     cls=_Root,

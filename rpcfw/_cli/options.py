@@ -40,6 +40,14 @@ WidthOption = Annotated[
 ]
 
 
+def require_host(value: str | list[str] | None) -> str | list[str] | None:
+    """Return the value of an option such as ``--listen``. Raises BadParameter if an address is only a port."""
+    for address in value if isinstance(value, list) else [value]:
+        if address and address.isdigit():
+            raise typer.BadParameter(f"{address!r} has no host; use an address such as 127.0.0.1:{address}")
+    return value
+
+
 def method_at(*words: str | None) -> tuple[str, list[str]]:
     """Separate the optional URL from the method and its arguments. Raises CommandError if the method is missing."""
     place, rest = split_url(words)

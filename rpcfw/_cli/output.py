@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from rpcfw._cli.values import jsonable
 from rpcfw._core.text.printable import as_json, as_line, as_text
+from rpcfw._protocols.calls.attempts import TIMEOUT_ADVICE
 from rpcfw.errors import Code, InterfaceError, RpcError, ServiceError
 from rpcfw.generic import GenericError
 
@@ -195,12 +196,17 @@ def describe_error(error: Exception) -> str:
     return "\n".join([_in_words(error, data), *_detail_lines(data)])
 
 
+def message_of(error: RpcError) -> str:
+    """Return the message of an error, with the advice for a timeout in the terms of the command line."""
+    return error.message.replace(TIMEOUT_ADVICE, "to wait longer, use --timeout")
+
+
 def _classify(error: Exception) -> tuple[Exit, dict[str, Any]]:
     """Return the exit code for an error, and the error as JSON-compatible data."""
     if isinstance(error, RpcError):
         data: dict[str, Any] = {
             "error": error.code.name,
-            "message": error.message,
+            "message": message_of(error),
             "origin": error.origin.value,
         }
         if error.details:
@@ -260,7 +266,7 @@ def _detail_lines(data: Mapping[str, Any]) -> Iterator[str]:
 
 def _in_words(error: Exception, data: Mapping[str, Any]) -> str:
     if isinstance(error, RpcError):
-        return f"{error.code.name}: {error.message}"
+        return f"{error.code.name}: {data['message']}"
     if "fields" in data:
         fields = [f"{name}={to_json(value)}" for name, value in data["fields"].items()]
         return f"{data['error']}: {', '.join(fields)}" if fields else data["error"]

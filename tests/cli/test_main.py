@@ -6,40 +6,100 @@ import json
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, Literal
 
 import pytest
 import typer
 
+from rpcfw import Code, RpcError
 from rpcfw._cli.help_page import Command
 from rpcfw._cli.main import app
+from rpcfw._cli.output import describe_error
+from rpcfw._protocols.calls.attempts import TIMEOUT_ADVICE
 from tests.cli.conftest import TIMEOUT_S, Rpcfw
 
 COMMANDS = ["run", "call", "list", "describe", "services", "bench", "new", "gen", "check"]
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-def test_the_help_of_every_command_has_examples_and_exit_codes(rpcfw: Rpcfw, command: str) -> None:
-    done = rpcfw(command, "--help")
-    assert done.code == 0
-    assert re.search(rf"\nExamples:\n  rpcfw {command}\b", done.out)
-    assert "Exit codes: 0 success, 1 failure" in done.out
+def _commands(command: Any = None, *path: str) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yield each command that has no subcommands, with the words that select it."""
+    command = command or typer.main.get_command(app)
+    if not hasattr(command, "commands"):
+        yield path, command
+        return
+    for name, inner in command.commands.items():
+        yield from _commands(inner, *path, name)
 
 
-def _typed_names() -> list[tuple[list[str], list[str]]]:
-    """Each command with the names of its options."""
-    group: Any = typer.main.get_command(app)
-    commands = [([name], inner) for name, inner in group.commands.items() if not hasattr(inner, "commands")]
-    commands.append((["sim", "run"], group.commands["sim"].commands["run"]))
-    return [
-        (path, [name for one in inner.params for name in one.opts if name[0] == "-"])
-        for path, inner in commands
-    ]
+def test_the_help_of_every_command_has_examples_exit_codes_and_debug(rpcfw: Rpcfw) -> None:
+    for path, command in _commands():
+        done = rpcfw(*path, "--help")
+        assert done.code == 0
+        assert re.search(rf"\nExamples:\n  rpcfw {' '.join(path)}\b", done.out), path
+        assert "Exit codes: 0 success, 1 failure" in done.out
+        assert " --debug " in done.out, path
+        if "may also be the first argument" in " ".join(done.out.split()):
+            assert "URL" in done.out.splitlines()[0], path
+        options = {name for one in command.params for name in one.opts}
+        for example in re.findall(rf"^  rpcfw {' '.join(path)}\b([^|\n]*)", done.out, re.MULTILINE):
+            assert set(re.findall(r" (--?[a-zA-Z][\w-]*)", example)) <= options, example
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "config show missing.toml",
+        "raft status -e mem://missing",
+        "raft add a,b",
+        "raft restore missing --data missing --peers a:1",
+        "rules show missing.toml",
+        "rules set missing.toml A retries 1 --no-create",
+        "transactions list -d sqlite:///missing.db",
+        "transactions resume 7 -d sqlite:///missing.db",
+    ],
+)
+def test_debug_shows_the_traceback(
+    rpcfw: Rpcfw, line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert "Traceback" in rpcfw(*line.split(), "--debug").err
+
+
+@pytest.mark.parametrize(
+    ("line", "ending"),
+    [
+        ("serve app.py", "no such command 'serve'. Did you mean 'run'?"),
+        ("run app.py --port 8000", "--port; use --listen HOST:PORT"),
+        ("registry --host=localhost", "--host; use --listen HOST:PORT"),
+        ("list --port 8000", "--port; use --endpoint HOST:PORT"),
+        ("call A.b --name Ada", "--name; to pass an argument to the method, write name=VALUE"),
+        ("bench A.b --user-id=7", "--user-id; to pass an argument to the method, write user_id=VALUE"),
+        ("call A.b -x", "no such option: -x"),
+        ("list --name", "no such option: --name"),
+        ("list --time 1", "--time (Possible options: --timeout)"),
+        ("run app.py --listen 8000", "'8000' has no host; use an address such as 127.0.0.1:8000"),
+        ("run app.py --http-listen 80", "'80' has no host; use an address such as 127.0.0.1:80"),
+        ("registry -l 8000", "'8000' has no host; use an address such as 127.0.0.1:8000"),
+        ("console -l 8000", "'8000' has no host; use an address such as 127.0.0.1:8000"),
+    ],
+)
+def test_a_usage_error_names_its_fix(rpcfw: Rpcfw, line: str, ending: str) -> None:
+    done = rpcfw(*line.split())
+    assert done.code == 2
+    assert done.err.splitlines()[0].endswith(ending)
+
+
+def test_the_advice_for_a_timeout_names_the_option() -> None:
+    error = RpcError(Code.DEADLINE_EXCEEDED, f"A/b: no reply; {TIMEOUT_ADVICE}")
+    assert describe_error(error) == "DEADLINE_EXCEEDED: A/b: no reply; to wait longer, use --timeout"
 
 
 @pytest.mark.parametrize("columns", [40, 80])
 def test_help_is_whole_in_narrow_terminals(rpcfw: Rpcfw, columns: int) -> None:
-    for path, options in _typed_names():
+    for path, command in _commands():
+        options = [name for one in command.params for name in one.opts if name[0] == "-"]
         page = rpcfw(*path, "--help", COLUMNS=str(columns)).out
         assert "…" not in page
         missing = [name for name in options if not re.search(rf"(^|\s){name}\b", page)]
@@ -93,7 +153,7 @@ def test_wrong_options_exit_with_2(rpcfw: Rpcfw, arguments: list[str]) -> None:
     [
         (
             ["call", "--metdata", "a=b", "A.b"],
-            "no such option: --metdata (Possible options: --data, --metadata, ",
+            "no such option: --metdata (Possible options: --data, --metadata",
         ),
         (["clal", "A.b"], "no such command 'clal'. Did you mean 'call'?"),
         (["call"], "missing argument '[URL] SERVICE.METHOD'"),

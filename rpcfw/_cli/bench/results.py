@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Iterable
 
 from rpcfw._cli.bench.histogram import Histogram
+from rpcfw._cli.output import message_of
 from rpcfw.errors import RpcError
 
 MAX_ERRORS = 100
@@ -67,7 +68,7 @@ class Results:
         """Record a call that ended in an error."""
         name, message = type(error).__name__, str(error)
         if isinstance(error, RpcError):
-            name, message = error.code.name, error.message
+            name, message = error.code.name, message_of(error)
         failures = self._failures(name)
         failures.count += 1
         failures.total_s += took_s

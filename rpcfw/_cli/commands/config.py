@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
-from rpcfw._cli.options import JsonOption
+from rpcfw._cli.options import DebugOption, JsonOption
 from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, to_json
 
 app = command_group("Inspect configuration.")
@@ -26,8 +26,14 @@ def show(
         typer.Option("--settings", metavar="MODULE:NAME", help="Your settings class, instead of rpcfw's."),
     ] = None,
     as_json: JsonOption = False,
+    debug: DebugOption = False,
 ) -> None:
-    """Validate the configuration, and print each value with its source. Secrets are masked."""
+    """Validate the configuration, and print each value with its source. Secrets are masked.
+
+    Examples:
+      rpcfw config show rpcfw.toml
+      rpcfw config show shop.toml --settings settings:Settings
+    """
     from pydantic import BaseModel
 
     from rpcfw._cli.serve.app_loader import load
@@ -35,7 +41,7 @@ def show(
     from rpcfw.config.rules.layers import OtherOptions, explain
     from rpcfw.config.source import ConfigError
 
-    with reporting(as_json=as_json):
+    with reporting(as_json=as_json, debug=debug):
         # The default model has rpcfw's own options. It leaves the traffic rules unvalidated.
         model: object = OtherOptions
         if settings is not None:

@@ -9,7 +9,7 @@ import typer
 
 from rpcfw._cli.access import ServerOptions, asks_server, split_url
 from rpcfw._cli.commands.calls import REGISTRY_OPTIONS
-from rpcfw._cli.options import DebugOption
+from rpcfw._cli.options import DebugOption, require_host
 from rpcfw._cli.output import reporting
 
 
@@ -24,7 +24,10 @@ def console(  # noqa: PLR0913  # one parameter per option
     *,
     server: ServerOptions,
     listen: Annotated[
-        str, typer.Option("--listen", "-l", metavar="HOST:PORT", help="Where to serve the page.")
+        str,
+        typer.Option(
+            "--listen", "-l", callback=require_host, metavar="HOST:PORT", help="Where to serve the page."
+        ),
     ] = "127.0.0.1:7500",
     allowed_host: Annotated[
         list[str] | None,

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import typer
 
 import rpcfw
-from rpcfw._cli.access import ServerOptions, asks_server
+from rpcfw._cli.access import ENDPOINT_VARIABLE, SERVER_PANEL, ServerOptions, asks_server
 from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
-from rpcfw._cli.options import JsonOption, TimeoutOption
+from rpcfw._cli.notation import DEFAULT_ENDPOINT
+from rpcfw._cli.options import DebugOption, JsonOption, TimeoutOption
 from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, to_json
 from rpcfw._cli.replication import addresses_of, fix_hash_seed
 
@@ -24,15 +25,35 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Address = Annotated[str, typer.Argument(metavar="ADDRESS", help="The member's address.")]
 File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")]
+Member = Annotated[
+    str | None,
+    typer.Option(
+        "--endpoint",
+        "-e",
+        **SERVER_PANEL,
+        metavar="URL",
+        help=f"Any member of the cluster. Default: ${ENDPOINT_VARIABLE} if set, otherwise {DEFAULT_ENDPOINT}",
+    ),
+]
 _MAX_REDIRECTS = 20
 
 app = command_group("Inspect and operate a replicated service.")
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-@asks_server()
-def status(*, server: ServerOptions, timeout: TimeoutOption = 2.0, as_json: JsonOption = False) -> None:
-    """Show the role and progress of every member."""
+@asks_server(endpoint=Member)
+def status(
+    *,
+    server: ServerOptions,
+    timeout: TimeoutOption = 2.0,
+    as_json: JsonOption = False,
+    debug: DebugOption = False,
+) -> None:
+    """Show the role and progress of every member.
+
+    Examples:
+      rpcfw raft status -e 10.0.0.1:7001
+    """
 
     async def ask(address: str) -> Status | str:
         try:
@@ -48,7 +69,7 @@ def status(*, server: ServerOptions, timeout: TimeoutOption = 2.0, as_json: Json
             **dict(zip(others, await asyncio.gather(*map(ask, others)), strict=True)),
         }
 
-    with reporting(as_json=as_json):
+    with reporting(as_json=as_json, debug=debug):
         found = dict(sorted(asyncio.run(ask_all()).items()))
         if as_json:
             put(
@@ -79,44 +100,68 @@ def _error_of(status: Status) -> str:
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-@asks_server()
-def add(address: Address, *, server: ServerOptions, timeout: TimeoutOption = 60.0) -> None:
-    """Add a member that was started with `rpcfw run --join`."""
-    with reporting():
+@asks_server(endpoint=Member)
+def add(
+    address: Address, *, server: ServerOptions, timeout: TimeoutOption = 60.0, debug: DebugOption = False
+) -> None:
+    """Add a member that was started with `rpcfw run --join`.
+
+    Examples:
+      rpcfw raft add 10.0.0.4:7001 -e 10.0.0.1:7001
+    """
+    with reporting(debug=debug):
         member = _address(address)
         asyncio.run(_at_leader(server, timeout, lambda admin: admin.add(member)))
         put(f"added {member}")
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-@asks_server()
-def remove(address: Address, *, server: ServerOptions, timeout: TimeoutOption = 60.0) -> None:
-    """Remove a member from the cluster."""
-    with reporting():
+@asks_server(endpoint=Member)
+def remove(
+    address: Address, *, server: ServerOptions, timeout: TimeoutOption = 60.0, debug: DebugOption = False
+) -> None:
+    """Remove a member from the cluster.
+
+    Examples:
+      rpcfw raft remove 10.0.0.4:7001 -e 10.0.0.1:7001
+    """
+    with reporting(debug=debug):
         member = _address(address)
         asyncio.run(_at_leader(server, timeout, lambda admin: admin.remove(member)))
         put(f"removed {member}")
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-@asks_server()
-def transfer(address: Address, *, server: ServerOptions, timeout: TimeoutOption = 60.0) -> None:
-    """Transfer leadership to a member."""
-    with reporting():
+@asks_server(endpoint=Member)
+def transfer(
+    address: Address, *, server: ServerOptions, timeout: TimeoutOption = 60.0, debug: DebugOption = False
+) -> None:
+    """Transfer leadership to a member.
+
+    Examples:
+      rpcfw raft transfer 10.0.0.2:7001 -e 10.0.0.1:7001
+    """
+    with reporting(debug=debug):
         member = _address(address)
         asyncio.run(_at_leader(server, timeout, lambda admin: admin.transfer(member)))
         put(f"{member} is the leader")
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-@asks_server()
-def backup(file: File, *, server: ServerOptions, timeout: TimeoutOption = 600.0) -> None:
-    """Save the state, including every acknowledged command, to a file."""
+@asks_server(endpoint=Member)
+def backup(
+    file: File, *, server: ServerOptions, timeout: TimeoutOption = 600.0, debug: DebugOption = False
+) -> None:
+    """Save the state, including every acknowledged command, to a file.
+
+    Examples:
+      rpcfw raft backup seats.backup -e 10.0.0.1:7001
+    """
 
     async def download(admin: Admin) -> bytes:
         return b"".join([chunk async for chunk in admin.backup()])
 
-    with reporting():
+    with reporting(debug=debug):
         _save(file, asyncio.run(_at_leader(server, timeout, download)))
 
 
@@ -129,8 +174,13 @@ def salvage(
         bool,
         typer.Option("--force", help="Accept changed results, and drop the log from a corrupt record on."),
     ] = False,
+    debug: DebugOption = False,
 ) -> None:
-    """Create a backup from the directory of one surviving member, without changing the directory."""
+    """Create a backup from the directory of one surviving member, without changing the directory.
+
+    Examples:
+      rpcfw raft salvage seats.py seats.backup --data seats1
+    """
     from rpcfw import raft
     from rpcfw._cli.serve.app_loader import load
     from rpcfw.raft.backup import replay
@@ -141,7 +191,7 @@ def salvage(
         async with FileStorage(data) as storage:
             return await replay(storage, service, force)
 
-    with reporting():
+    with reporting(debug=debug):
         fix_hash_seed()
         if not any(data.glob("log-*")):
             raise CommandError(f"{data} contains no Raft journal", Exit.USAGE)
@@ -173,8 +223,13 @@ def restore(
     peers: Annotated[
         str, typer.Option("--peers", metavar="A,B,C", help="The addresses of all members of the new cluster.")
     ],
+    debug: DebugOption = False,
 ) -> None:
-    """Prepare one member of a new cluster from a backup. Run this for every member before you start it."""
+    """Prepare one member of a new cluster from a backup. Run this for every member before you start it.
+
+    Examples:
+      rpcfw raft restore seats.backup --data new1 --peers a:7001,b:7001,c:7001
+    """
     from rpcfw import raft
     from rpcfw.storage import FileStorage
 
@@ -182,7 +237,7 @@ def restore(
         async with FileStorage(data) as storage:
             await raft.restore(storage, state, voters)
 
-    with reporting():
+    with reporting(debug=debug):
         if not (voters := addresses_of(peers)):
             raise CommandError("--peers requires at least one address", Exit.USAGE)
         try:

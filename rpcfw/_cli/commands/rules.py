@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
-from rpcfw._cli.options import JsonOption, TimeoutOption
+from rpcfw._cli.options import DebugOption, JsonOption, TimeoutOption
 from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, say, to_json
 from rpcfw._core.text.addresses import as_url
 
@@ -69,9 +69,18 @@ app = command_group("Show and edit traffic rules.")
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
 def show(
-    source: Location, *, servers: Servers = None, timeout: TimeoutOption = 10.0, as_json: JsonOption = False
+    source: Location,
+    *,
+    servers: Servers = None,
+    timeout: TimeoutOption = 10.0,
+    as_json: JsonOption = False,
+    debug: DebugOption = False,
 ) -> None:
-    """List the rules in a source."""
+    """List the rules in a source.
+
+    Examples:
+      rpcfw rules show rules.toml
+    """
     from rpcfw._cli.rule_check import warn_of_unmatched
     from rpcfw.config.rules.document import split_amendments, stored_rules
     from rpcfw.config.rules.editing import Rule
@@ -91,7 +100,7 @@ def show(
             say(f"warning: {name} is incomplete, so it only applies if another source has the rest of it")
         return document, rules, complete
 
-    with reporting(as_json=as_json):
+    with reporting(as_json=as_json, debug=debug):
         document, rules, complete = _with_source(source, timeout, read)
         if as_json:
             put(to_json([rule._asdict() for rule in rules]))
@@ -120,8 +129,17 @@ def set_(  # noqa: PLR0913  # one per option
     author: Author = "",
     servers: Servers = None,
     timeout: TimeoutOption = 10.0,
+    debug: DebugOption = False,
 ) -> None:
-    """Add or replace a rule. Running clients and servers follow the change."""
+    """Add or replace a rule. Running clients and servers follow the change.
+
+    Examples:
+      rpcfw rules set rules.toml shop.Stock timeout_s 0.5
+      rpcfw rules set rules.toml shop.Stock/count retries 1
+      rpcfw rules set rules.toml shop.Stock canary percent=10 labels.tag=canary
+      rpcfw rules set rules.toml shop.Stock disabled true --for 10.0.0.1:7000
+      rpcfw rules set rules.toml shop.Stock route labels.zone=eu --for europe
+    """
     from rpcfw._cli.rule_check import warn_of_unmatched
     from rpcfw.config.files import DiskSource
     from rpcfw.config.rules.editing import set_rule
@@ -148,7 +166,7 @@ def set_(  # noqa: PLR0913  # one per option
                 )
         return document, rule
 
-    with reporting():
+    with reporting(debug=debug):
         value = _value_of(values)
         file_existed = os.path.exists(os.path.expanduser(source))
         document, rule = _with_source(source, timeout, lambda opened: write(opened, value, file_existed))
@@ -162,7 +180,7 @@ def set_(  # noqa: PLR0913  # one per option
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-def unset(
+def unset(  # noqa: PLR0913  # one per option
     source: Location,
     target: Target,
     kind: Kind,
@@ -170,11 +188,17 @@ def unset(
     key: Key = None,
     author: Author = "",
     timeout: TimeoutOption = 10.0,
+    debug: DebugOption = False,
 ) -> None:
-    """Remove a rule."""
+    """Remove a rule.
+
+    Examples:
+      rpcfw rules unset rules.toml shop.Stock canary
+      rpcfw rules unset rules.toml shop.Stock disabled --for 10.0.0.1:7000
+    """
     from rpcfw.config.rules.editing import unset_rule
 
-    with reporting():
+    with reporting(debug=debug):
         if not _with_source(
             source, timeout, lambda opened: unset_rule(opened, target, kind, key, author=author)
         ):
@@ -184,8 +208,18 @@ def unset(
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-def history(source: Location, *, timeout: TimeoutOption = 10.0, as_json: JsonOption = False) -> None:
-    """List the changes of the rules, newest first."""
+def history(
+    source: Location,
+    *,
+    timeout: TimeoutOption = 10.0,
+    as_json: JsonOption = False,
+    debug: DebugOption = False,
+) -> None:
+    """List the changes of the rules, newest first.
+
+    Examples:
+      rpcfw rules history rules.toml
+    """
     import msgspec
 
     from rpcfw.config.rules.history import Change, read_history
@@ -195,7 +229,7 @@ def history(source: Location, *, timeout: TimeoutOption = 10.0, as_json: JsonOpt
             await opened.read()  # reports a misspelled source
         return changes
 
-    with reporting(as_json=as_json):
+    with reporting(as_json=as_json, debug=debug):
         changes = _with_source(source, timeout, read)
         if as_json or not changes:
             put(to_json(msgspec.to_builtins(changes)) if as_json else "no recorded changes")
@@ -220,11 +254,16 @@ def undo(
     *,
     author: Author = "",
     timeout: TimeoutOption = 10.0,
+    debug: DebugOption = False,
 ) -> None:
-    """Restore the value that a change replaced, unless the rule has changed since."""
+    """Restore the value that a change replaced, unless the rule has changed since.
+
+    Examples:
+      rpcfw rules undo rules.toml 3
+    """
     from rpcfw.config.rules.editing import undo_change
 
-    with reporting():
+    with reporting(debug=debug):
         target, kind, _, value = _with_source(
             source, timeout, lambda opened: undo_change(opened, id, author=author)
         )
@@ -240,12 +279,17 @@ def restore(
         typer.Option("--empty", help="Start again. Processes discard the rules and settings that they kept."),
     ] = False,
     timeout: TimeoutOption = 10.0,
+    debug: DebugOption = False,
 ) -> None:
-    """Create a lost source again, with the rules that processes have kept."""
+    """Create a lost source again, with the rules that processes have kept.
+
+    Examples:
+      rpcfw rules restore rules.toml
+    """
     from rpcfw.config.rules.document import described
     from rpcfw.config.rules.editing import restore_rules
 
-    with reporting():
+    with reporting(debug=debug):
         rules = _with_source(source, timeout, lambda opened: restore_rules(opened, empty=empty))
         for line in described(rules):
             put(f"restored {line}")

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
-from rpcfw._cli.options import DebugOption
+from rpcfw._cli.options import DebugOption, require_host
 from rpcfw._cli.output import CommandError, Exit, reporting
 from rpcfw._core.server_settings import SETTINGS
 
@@ -34,7 +34,11 @@ def _parameter(field: dataclasses.Field[Any]) -> inspect.Parameter:
     # A dictionary is written as a repeated key=value flag.
     kind: Any = list[str] if about["default"] == {} else field.type
     flag = typer.Option(
-        *about["flags"], metavar=about["metavar"], help=about["help"], min=about.get("minimum")
+        *about["flags"],
+        metavar=about["metavar"],
+        help=about["help"],
+        min=about.get("minimum"),
+        callback=require_host if field.name.endswith("listen") else None,
     )
     return inspect.Parameter(
         field.name,
@@ -170,6 +174,7 @@ def registry(  # noqa: PLR0913  # one parameter per option
         typer.Option(
             "--listen",
             "-l",
+            callback=require_host,
             metavar="URL",
             help=f"Where to listen; may be repeated. Default: {DEFAULT_REGISTRY_ENDPOINT}",
         ),

@@ -12,7 +12,7 @@ import msgspec
 import typer
 
 from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
-from rpcfw._cli.options import JsonOption
+from rpcfw._cli.options import DebugOption, JsonOption
 from rpcfw._cli.output import CommandError, put, put_table, reporting, to_json
 from rpcfw.transactions._held import held_steps
 from rpcfw.transactions._log import Status, request, statuses
@@ -37,9 +37,13 @@ app = command_group("Inspect and repair sagas and the outbox.")
 
 
 @app.command("list", cls=Command, epilog=EXIT_CODES_SHORT)
-def list_unfinished(database: Database, as_json: JsonOption = False) -> None:
-    """List up to 1,000 unfinished transactions, starting with those that have errors, and held reservations."""
-    with reporting(as_json=as_json):
+def list_unfinished(database: Database, as_json: JsonOption = False, debug: DebugOption = False) -> None:
+    """List up to 1,000 unfinished transactions, starting with those that have errors, and held reservations.
+
+    Examples:
+      rpcfw transactions list -d sqlite:///shop.db
+    """
+    with reporting(as_json=as_json, debug=debug):
         # Only finished transactions have a deletion time.
         found = _run(database, lambda store: statuses(store, "delete_at IS NULL"))
         rows = [
@@ -59,18 +63,32 @@ def list_unfinished(database: Database, as_json: JsonOption = False) -> None:
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-def held(database: Database, as_json: JsonOption = False) -> None:
-    """List up to 1,000 reservations and after-commit steps that wait for their coordinator, oldest first."""
-    with reporting(as_json=as_json):
+def held(database: Database, as_json: JsonOption = False, debug: DebugOption = False) -> None:
+    """List up to 1,000 reservations and after-commit steps that wait for their coordinator, oldest first.
+
+    Examples:
+      rpcfw transactions held -d sqlite:///stock.db
+    """
+    with reporting(as_json=as_json, debug=debug):
         found = _run(database, held_steps)
         rows = [[step.id, step.branch, _time(step.started_at), ", ".join(step.parameters)] for step in found]
         _show(as_json, found, ["ID", "Branch", "Started", "Parameters"], rows)
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-def show(id: Id, database: Database, application: Application = None, as_json: JsonOption = False) -> None:
-    """Show a transaction and its steps."""
-    with reporting(as_json=as_json):
+def show(
+    id: Id,
+    database: Database,
+    application: Application = None,
+    as_json: JsonOption = False,
+    debug: DebugOption = False,
+) -> None:
+    """Show a transaction and its steps.
+
+    Examples:
+      rpcfw transactions show order-7 -d sqlite:///shop.db
+    """
+    with reporting(as_json=as_json, debug=debug):
         status = _run(database, lambda store: _find(store, id, application))
         rows = [[status.id, _state(status), status.error]]
         for step in status.steps:
@@ -88,9 +106,20 @@ def show(id: Id, database: Database, application: Application = None, as_json: J
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-def resume(id: Id, database: Database, application: Application = None, as_json: JsonOption = False) -> None:
-    """Retry the stuck steps of a transaction."""
-    _request(database, id, application, Resume(), as_json)
+def resume(
+    id: Id,
+    database: Database,
+    application: Application = None,
+    as_json: JsonOption = False,
+    debug: DebugOption = False,
+) -> None:
+    """Retry the stuck steps of a transaction.
+
+    Examples:
+      rpcfw transactions resume order-7 -d sqlite:///shop.db
+    """
+    with reporting(as_json=as_json, debug=debug):
+        _request(database, id, application, Resume(), as_json)
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
@@ -100,9 +129,15 @@ def abandon(
     reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="How you repaired the data.")],
     application: Application = None,
     as_json: JsonOption = False,
+    debug: DebugOption = False,
 ) -> None:
-    """Skip the remaining follow-ups of a transaction, after you have repaired its data."""
-    _request(database, id, application, Abandon(reason), as_json)
+    """Skip the remaining follow-ups of a transaction, after you have repaired its data.
+
+    Examples:
+      rpcfw transactions abandon order-7 --reason refunded -d sqlite:///shop.db
+    """
+    with reporting(as_json=as_json, debug=debug):
+        _request(database, id, application, Abandon(reason), as_json)
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
@@ -117,13 +152,18 @@ def outbox(
         typer.Option("--drop-unknown-fields", help="Retry without the fields that the topic's type lacks."),
     ] = False,
     as_json: JsonOption = False,
+    debug: DebugOption = False,
 ) -> None:
     """List up to 1,000 undelivered messages, or retry, park or discard some.
 
     A parked message no longer delays its key, and is kept until you retry or discard it.
+
+    Examples:
+      rpcfw transactions outbox -d sqlite:///shop.db
+      rpcfw transactions outbox retry ID -d sqlite:///shop.db
     """
     done = {"retry": "Queued", "park": "Parked", "discard": "Discarded"}
-    with reporting(as_json=as_json):
+    with reporting(as_json=as_json, debug=debug):
         if may_drop and action != "retry":
             raise CommandError("--drop-unknown-fields only applies to `outbox retry ID`")
         if action is None:
@@ -158,13 +198,11 @@ def _request(database: str, id: str, application: str | None, event: Resume | Ab
             raise CommandError(f"{id!r} is {_state(status)}, so it has no pending follow-ups")
         await request(store, status, event)
 
-    with reporting(as_json=as_json):
-        _run(database, send)
-        put(
-            to_json({"id": id, "requested": True})
-            if as_json
-            else "Requested. A running instance applies it shortly."
-        )
+    _run(database, send)
+    if as_json:
+        put(to_json({"id": id, "requested": True}))
+    else:
+        put("Requested. A running instance applies it shortly.")
 
 
 async def _find(store: Store, id: str, application: str | None) -> Status:
