@@ -18,6 +18,7 @@ from typing import Any, Generic, Self
 from pydantic import BaseModel
 
 from rpcfw._core.call import CallContext, outside_call, serving
+from rpcfw._core.checks.arguments import shown
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.processes.worker_state import IN_POOL_CALL
 from rpcfw.config.copies import OWN_FILES, Checkpoint, Copy, checkpoint_of, continue_from
@@ -66,7 +67,11 @@ class Config(Generic[T]):
         overrides: dict[str, Any] | None = None,
     ) -> None:
         if not (isinstance(settings, type) and issubclass(settings, BaseModel)):
-            raise TypeError(f"Config requires a settings class first, got {type(settings).__name__}")
+            # Other values are not shown, because a source's URL may contain a password.
+            got = (
+                shown(settings) if isinstance(settings, type) else f"an instance of {type(settings).__name__}"
+            )
+            raise TypeError(f"Config requires a pydantic model or a pydantic-settings class first, got {got}")
         self._settings, self._section, self._overrides = settings, section or "", overrides or {}
         self._given = sources or tuple(default_sources())
         self._sources = [_opened(given) for given in self._given]

@@ -1,6 +1,7 @@
 """Precedence, validation, secrets and reloads of `Config`."""
 
 import asyncio
+import dataclasses
 import json
 import traceback
 
@@ -314,3 +315,14 @@ def test_config_show_checks_the_options_of_rpcfw_by_default(write):
     result = CliRunner().invoke(app, ["config", "show", write("app.toml", "mine = 1\n[rpcfw.sever]\n")])
     assert result.exit_code == 2
     assert "app.toml: rpcfw.sever: unknown key; did you mean server?" in result.output
+
+
+def test_an_unsupported_settings_class_is_named():
+    @dataclasses.dataclass
+    class Options:
+        page_size: int = 20
+
+    with pytest.raises(TypeError, match=r"a pydantic model or a pydantic-settings class .*Options>"):
+        Config(Options)
+    with pytest.raises(TypeError, match=r"got an instance of str$"):  # a URL may contain a password
+        Config("redis://:secret@localhost/shop")

@@ -20,6 +20,10 @@ T = TypeVar("T")
 
 _MAX_SHOWN = 80
 _SERVER_KEYWORDS = ("address", "endpoint", "endpoints", "registry", "server", "servers", "target", "url")
+_CLUSTER_KEYWORDS = ("attempt_s", "breaker", "detector", "first_call_wait_s", "heartbeat_s", "is_failure",
+                     "max_backoff_s", "max_missed_heartbeats", "method_breaker", "on_event", "outlier", "redirect_to",
+                     "routers", "stale_node_grace_s", "subset", "wait_s", "warm_up_s")  # fmt: skip
+"""The fields of `ClusterOptions`, which belongs to a higher layer."""
 
 
 def check_object(value: object, name: str, method: str, example: str) -> None:
@@ -122,6 +126,8 @@ def _keyword_fix(function: Callable[..., object], name: str, value: object, know
     if name in _SERVER_KEYWORDS and "servers" in signature_of(function).parameters:
         star = "*" if isinstance(value, list | tuple) else ""
         return f"pass it as a positional argument: {function.__name__}({star}{shown(value)})"
+    if name in _CLUSTER_KEYWORDS and "cluster" in known:
+        return f"use cluster=ClusterOptions({name}=...)"
     if near := difflib.get_close_matches(name, known, n=1):
         return f"did you mean {near[0]}={shown(value)}?"
     return f"valid arguments are {', '.join(known)}"

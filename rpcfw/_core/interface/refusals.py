@@ -88,7 +88,10 @@ def fix_for(node: Node) -> str:
             name = plain.__name__
             return f"subclasses of {name} are not supported; use {name} or typing.NewType instead"
     if target is collections.abc.Callable:
-        return "functions cannot be sent; send data instead, or expose the function as a service method"
+        return (
+            "functions cannot be sent; "
+            "for a callback, declare an interface with @rpcfw.service, and use rpcfw.Ref[Interface]"
+        )
     if issubclass(target, BaseException):
         return "declare the exception in raises=[...], or send its message as a str"
     if target.__module__ == "starlette.requests":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import functools
 import math
@@ -12,6 +13,7 @@ from typing import Any
 import pytest
 
 import rpcfw
+import rpcfw.blocking
 from rpcfw._core.call import Call, Handler
 from rpcfw.balancer import ConsistentHash, PowerOfTwo, RoundRobin, by_argument, by_metadata
 from rpcfw.breaker import ConsecutiveFailures
@@ -228,3 +230,11 @@ def test_valid_arguments_are_accepted() -> None:
     ).stub(Service)
     rpcfw.connect(balancer=ConsistentHash(by_argument("a", "b")), middleware=[], *[URL])  # noqa: B026  # as users do
     ConsistentHash(by_metadata("user"), bound=math.inf)
+
+
+@pytest.mark.parametrize("function", [rpcfw.connect, rpcfw.blocking.connect])
+def test_a_cluster_option_that_is_passed_to_connect_names_its_place(function: Callable[..., object]) -> None:
+    names = {field.name for field in dataclasses.fields(rpcfw.ClusterOptions)}
+    for name in names - {"misses", "linger_s", "alias_values"}:
+        with pytest.raises(TypeError, match=rf"use cluster=ClusterOptions\({name}=\.\.\.\)"):
+            function(URL, **{name: None})

@@ -12,6 +12,7 @@ from rpcfw import Code, RpcError
 from rpcfw._client.cluster.events import EventKind
 from rpcfw.health import Status
 from rpcfw.registry import Registration
+from rpcfw.transport import default_transports
 from tests.client.cluster.fleet import Desk, Fleet, node_of, shares
 from tests.support.harness import until
 from tests.support.virtual_time import now, virtual_time
@@ -157,6 +158,19 @@ async def test_a_registry_that_never_answered_is_named_in_the_error() -> None:
         await desk.who()
     fleet.store.start()
     await fleet.close()
+
+
+@virtual_time
+async def test_a_new_registry_is_not_blamed_for_a_missing_service() -> None:
+    transports = default_transports()
+    registry = rpcfw.naming.NamingRegistry("mem://registry", transports=transports)
+    async with rpcfw.naming.serve("mem://registry", transports=transports), rpcfw.connect(registry) as client:
+        with pytest.raises(
+            RpcError, match=r"has not listed any servers for .* yet; check that one is running"
+        ):
+            await client.stub(Desk).who()
+        await client.close()
+        await registry.close()
 
 
 @virtual_time

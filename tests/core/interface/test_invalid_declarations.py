@@ -594,7 +594,7 @@ MISTAKES = {
             async def fetch(self, id: Callable[[int], str]) -> None: ...
         """,
         "Shop.fetch, parameter 'id': Callable[[int], str] cannot be serialized; functions cannot be sent; "
-        "send data instead, or expose the function as a service method",
+        "for a callback, declare an interface with @rpcfw.service, and use rpcfw.Ref[Interface]",
     ),
     "a generic class of nothing said": (
         """
