@@ -7,8 +7,9 @@ import tomllib
 import pytest
 
 from rpcfw.config.opening import open_source
-from rpcfw.config.rules.editing import list_rules, read_rules, set_rule, undo_change, unset_rule
+from rpcfw.config.rules.editing import list_rules, set_rule, undo_change, unset_rule
 from rpcfw.config.rules.history import read_history
+from tests.config.rules.fleet import read_rules
 from tests.released.releases import RELEASES
 
 STORED = [path for release in RELEASES for path in release.glob("stored/rules.toml")]

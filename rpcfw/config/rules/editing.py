@@ -1,4 +1,4 @@
-"""Reads, sets and removes single traffic rules in a configuration source. Each change is atomic."""
+"""Lists, sets and removes single traffic rules in a configuration source. Each change is atomic."""
 
 from __future__ import annotations
 
@@ -38,11 +38,6 @@ class Rule(NamedTuple):
     kind: str
     key: str | None
     value: Any
-
-
-async def read_rules(source: Source) -> Rules:
-    """Return the rules that a source holds. Raises ConfigError if it is unavailable or the rules are invalid."""
-    return validated(await source.read(), source)
 
 
 def list_rules(rules: Rules) -> list[Rule]:

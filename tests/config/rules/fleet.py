@@ -10,6 +10,7 @@ from typing import Protocol
 
 import rpcfw
 from rpcfw.config import ConfigError, TrafficRules
+from rpcfw.config.rules.document import validated
 from rpcfw.config.rules.editing import set_rule, unset_rule
 from rpcfw.transport import default_transports
 
@@ -123,3 +124,7 @@ async def spread(stub, count=30):
             for index in range(count)
         ]
     )
+
+
+async def read_rules(source):
+    return validated(await source.read(), source)

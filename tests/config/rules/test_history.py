@@ -10,9 +10,9 @@ import pytest
 from rpcfw.config import ConfigError, TrafficRules
 from rpcfw.config.opening import open_source
 from rpcfw.config.rules import history
-from rpcfw.config.rules.editing import StaleRule, list_rules, read_rules, set_rule, undo_change, unset_rule
+from rpcfw.config.rules.editing import StaleRule, list_rules, set_rule, undo_change, unset_rule
 from rpcfw.config.rules.history import BY_HAND, read_history
-from tests.config.rules.fleet import SERVICE, Store, closing
+from tests.config.rules.fleet import SERVICE, Store, closing, read_rules
 from tests.config.test_stores import Store as Server
 from tests.registry.servers import Etcd, Redis, ZooKeeper, owned
 
