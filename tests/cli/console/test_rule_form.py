@@ -26,8 +26,10 @@ async def test_a_preview_has_the_value_that_the_next_edit_expects(web):
     ]:
         rule = {"target": "shop.Orders", "kind": kind, "key": key, "value": json.dumps(value)}
         stored = (await post(web, "preview", **rule))["value"]
-        await post(web, "edit", **rule)
-        assert "has changed" not in str(await post(web, "edit", **rule, expected=stored))
+        for expected in ("", stored):
+            edit = rule | {"expected": expected}
+            reply = await web.post("Console/edit", json=edit, headers={"Authorization": f"Bearer {ADMIN}"})
+            assert reply.is_success, reply.text
 
 
 @pytest.mark.long
