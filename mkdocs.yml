@@ -182,3 +182,5 @@ nav:
       - internals/simulation.md
       - internals/raft-testing.md
       - internals/benchmarks.md
+      - benchmarks/results/README.md
+      - benchmarks/README.md

@@ -1,8 +1,8 @@
 """MkDocs hooks that add the generated pages to the site.
 
-The site gets one page per public module listed in docs/reference/api.md, the README files of the examples, and a page
-for each lesson and each other source file of the examples that the manual links to. Links are written to work in the
-repository, so those that leave docs/ are adjusted here.
+The site gets one page per public module listed in docs/reference/api.md, the README files of the examples and the
+benchmarks, and a page for each lesson and each other source file of the examples that the manual links to. Links are
+written to work in the repository, so those that leave docs/ are adjusted here.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).resolve().parents[1]
 API_PAGE = "reference/api.md"
 EXAMPLES_PAGE = "examples/README.md"
+README_FOLDERS = ("examples/", "benchmarks/")
+"""The folders outside docs/ whose README files are pages of the site."""
 LINK = re.compile(r"\[([^\]]*)\]\(([^)#\s:]+)(#[^)\s]*)?\)")
 MODULE_ROW = re.compile(r"(?m)^\| `(rpcfw[\w.]*)` \|([^|]*)\|")
 LESSON_ROW = re.compile(r"(?m)^\| ([^|]+) \| `python (examples/lessons/\w+\.py)` \|")
@@ -38,10 +40,15 @@ def lesson_titles() -> dict[str, str]:
     return {path: title for title, path in rows}
 
 
+def readme_files() -> list[Path]:
+    """Return the README files that are pages of the site."""
+    return sorted(path for folder in README_FOLDERS for path in (ROOT / folder).rglob("README.md"))
+
+
 def linked_sources() -> list[str]:
     """Return the Python files of the examples that a page links to."""
     paths: set[str] = set()
-    for page in [*ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/README.md")]:
+    for page in [*ROOT.glob("docs/**/*.md"), *readme_files()]:
         folder = page.parent.relative_to(ROOT).as_posix()
         for link in LINK.finditer(page.read_text(encoding="utf-8")):
             path = posixpath.normpath(posixpath.join(folder, link[2]))
@@ -73,7 +80,7 @@ def source_page(path: str) -> str:
 def convert_links(markdown: str, page: str, site: Container[str]) -> str:
     """Convert links between files of the repository to links between the paths in `site`."""
     folder = posixpath.dirname(page)
-    source_folder = folder if page.startswith("examples/") else posixpath.join("docs", folder)
+    source_folder = folder if page.startswith(README_FOLDERS) else posixpath.join("docs", folder)
 
     def convert(link: re.Match[str]) -> str:
         path = posixpath.normpath(posixpath.join(source_folder, link[2]))
@@ -95,7 +102,7 @@ def on_config(config: Any) -> None:
 
 
 def on_files(files: Files, config: Any) -> Files:
-    """Add the pages of the modules and of the examples."""
+    """Add the pages of the modules, the examples and the benchmarks."""
     # The tests load this module without MkDocs.
     from mkdocs.structure.files import File, InclusionLevel
 
@@ -105,7 +112,7 @@ def on_files(files: Files, config: Any) -> Files:
         # A search should list the guides before the API.
         content = "\n\n".join([f"---\nsearch:\n  boost: 0.1\n---\n# {module}", *entries])
         files.append(File.generated(config, f"reference/modules/{module}.md", content=content))
-    for readme in sorted(ROOT.glob("examples/**/README.md")):
+    for readme in readme_files():
         files.append(File.generated(config, readme.relative_to(ROOT).as_posix(), abs_src_path=str(readme)))
     titles = lesson_titles()
     for path in linked_sources():
