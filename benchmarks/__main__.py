@@ -19,7 +19,7 @@ from typing import NoReturn
 from benchmarks import compare, cpu_time, figures, machine, model_serving, page, report
 from benchmarks.acceptance import criteria
 from benchmarks.catalog import Kind, chosen, entries
-from benchmarks.plan import QUICK_WARM_UP_S, stages
+from benchmarks.plan import PUBLISHED_ROUNDS, QUICK_ROUNDS, QUICK_WARM_UP_S, ROUNDS, stages
 from benchmarks.processes import ROOT, SubjectFailed
 from benchmarks.production import __main__ as production
 from benchmarks.progress import Bar
@@ -28,7 +28,6 @@ from benchmarks.results import Failure, Results, load, save
 from benchmarks.runner import Runner
 from benchmarks.subject import WARM_UP, Workload
 
-_ROUNDS, _QUICK_ROUNDS = 3, 1
 _QUICK_S = 0.3
 _PAGE = ROOT / "docs/internals/benchmarks.md"
 
@@ -46,7 +45,10 @@ def _arguments() -> argparse.Namespace:
         help="grpc.aio,TLS,...: names, or what follows the comma in them, or ours, peer; limits and rpcfw always run",
     )
     parser.add_argument(
-        "--rounds", type=int, metavar="N", help=f"default: {_ROUNDS}, with --quick {_QUICK_ROUNDS}"
+        "--rounds",
+        type=int,
+        metavar="N",
+        help=f"default: {PUBLISHED_ROUNDS} for the manual's tables, otherwise {ROUNDS}; with --quick {QUICK_ROUNDS}",
     )
     parser.add_argument("--scripts", action="store_true", help="measure only blocking calls and startup")
     parser.add_argument("--json", type=Path, metavar="FILE", help="where the results go")
@@ -54,10 +56,14 @@ def _arguments() -> argparse.Namespace:
         "--compare", type=Path, metavar="OLD.json", help="name what got slower; exit code 1 if any did"
     )
     parser.add_argument("--results", type=Path, metavar="NEW.json", help="measure nothing; compare this file")
-    parser.add_argument("--publish", action="store_true", help="write the manual's tables and charts")
+    parser.add_argument(
+        "--publish", action="store_true", help="write the tables and charts of the manual and the README"
+    )
     parser.add_argument("--targets", action="store_true", help="also print the table of performance targets")
     parser.add_argument("--list", action="store_true", help="the subjects and workloads")
     arguments = parser.parse_args()
+    if arguments.publish:
+        _check_publishing(parser, arguments)
     arguments.only = _workloads(parser, arguments.only)
     try:
         names = [name.strip() for name in arguments.subjects.split(",")]
@@ -68,15 +74,20 @@ def _arguments() -> argparse.Namespace:
         subjects = (*page.BLOCKING_CLIENTS, *page.STARTED_SERVERS)
         arguments.chosen = [entry for entry in arguments.chosen if entry.name in subjects]
         arguments.only = arguments.only or frozenset({Workload.GET_ORDER, Workload.COLD_START})
-    if arguments.rounds is None:
-        arguments.rounds = _QUICK_ROUNDS if arguments.quick else _ROUNDS
-    if arguments.rounds < 1:
+    if arguments.rounds is not None and arguments.rounds < 1:
         parser.error(f"--rounds {arguments.rounds}: at least 1")
     if arguments.results and not arguments.compare:
         parser.error("--results NEW.json goes with --compare OLD.json")
-    if arguments.publish and not (arguments.json or arguments.scripts):
-        parser.error("--publish requires --json FILE")
     return arguments
+
+
+def _check_publishing(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
+    if not (arguments.json or arguments.scripts):
+        parser.error("--publish requires --json FILE")
+    if arguments.quick or arguments.only or arguments.subjects:
+        parser.error("--publish requires a full run; remove --quick, --only and --subjects")
+    if arguments.rounds is not None and arguments.rounds < PUBLISHED_ROUNDS:
+        parser.error(f"--publish requires at least {PUBLISHED_ROUNDS} rounds")
 
 
 def _workloads(parser: argparse.ArgumentParser, text: str) -> frozenset[Workload]:
@@ -87,7 +98,7 @@ def _workloads(parser: argparse.ArgumentParser, text: str) -> frozenset[Workload
 
 
 def _measure(arguments: argparse.Namespace) -> Results:
-    plan = stages(quick=arguments.quick, only=arguments.only)
+    plan = stages(quick=arguments.quick, only=arguments.only, rounds=arguments.rounds)
     if arguments.scripts:
         plan = [stage for stage in plan if stage.depth == 1]
     results = Results(
@@ -95,7 +106,7 @@ def _measure(arguments: argparse.Namespace) -> Results:
         machine.described(),
         machine.versions(),
         {
-            "rounds": arguments.rounds,
+            "rounds": min((stage.rounds for stage in plan), default=0),
             "sample_s": {stage.title: stage.seconds for stage in plan},
             "quick": arguments.quick,
             "only": sorted(arguments.only),
@@ -104,7 +115,7 @@ def _measure(arguments: argparse.Namespace) -> Results:
     )
     with Bar() as bar:
         environment = {WARM_UP: str(QUICK_WARM_UP_S)} if arguments.quick else {}
-        Runner(results, arguments.rounds, bar, environment).run(arguments.chosen, plan)
+        Runner(results, bar, environment).run(arguments.chosen, plan)
     return results
 
 
@@ -112,7 +123,7 @@ def _add_series(results: Results, arguments: argparse.Namespace) -> None:
     """Measure the production call and the CPU times, unless the run is limited to a selection."""
     if arguments.only or arguments.subjects:
         return
-    quick = (_QUICK_ROUNDS, _QUICK_S) if arguments.quick else None
+    quick = (QUICK_ROUNDS, _QUICK_S) if arguments.quick else None
     print("measuring the production call and the CPU time per call", file=sys.stderr)
     try:
         results.series.append(production.measure(*quick or (production.ROUNDS, production.SECONDS)))
@@ -120,14 +131,17 @@ def _add_series(results: Results, arguments: argparse.Namespace) -> None:
         results.failures.append(Failure("production call", Kind.OURS, "calls per second", str(error)))
     try:
         comparisons = list(cpu_time.COMPARISONS.values())
-        cpu_time.measure(results, comparisons, *quick or (cpu_time.ROUNDS, cpu_time.SECONDS))
+        cpu_time.measure(results, comparisons, *quick or (PUBLISHED_ROUNDS, cpu_time.SECONDS))
     except SubjectFailed as error:
         results.failures.append(Failure("rpcfw", Kind.OURS, "CPU time", str(error)))
 
 
 def _run_further_comparisons(arguments: argparse.Namespace) -> bool:
-    """Run the separate comparisons, unless the run is limited to a selection. Return False if a subject fails."""
-    if arguments.only or arguments.subjects:
+    """Run the comparisons that are only printed, unless the run is published or limited to a selection.
+
+    Return False if a subject fails.
+    """
+    if arguments.publish or arguments.only or arguments.subjects:
         return True
     statuses = []
     for comparison in (references, model_serving):
@@ -143,12 +157,18 @@ def _report(results: Results, arguments: argparse.Namespace) -> str:
     return report.whole(results, judged=arguments.targets)
 
 
-def _publish(results: Results, arguments: argparse.Namespace) -> None:
+def _publish(results: Results, arguments: argparse.Namespace) -> bool:
+    """Write the tables and charts. Return False and write nothing if a table has too few rounds."""
+    if subjects := page.with_too_few_rounds(results, scripts_only=arguments.scripts):
+        reason = f"fewer than {PUBLISHED_ROUNDS} rounds succeeded for {'; '.join(subjects)}"
+        print(f"error: nothing was published, because {reason}", file=sys.stderr)
+        return False
     if arguments.scripts:
         page.write_script_tables(results, _PAGE)
     else:
         page.write(arguments.json, _PAGE)
         figures.draw(results, ROOT / "docs/images")
+    return True
 
 
 def _compare(old: Results, new: Results) -> int:
@@ -197,8 +217,8 @@ def main() -> int:
         found = [{**dataclasses.asdict(criterion), "met": criterion.met} for criterion in judged]
         save(results, arguments.json, {"acceptance": found})
         print(f"results: {arguments.json}")
-    if arguments.publish:
-        _publish(results, arguments)
+    if arguments.publish and not _publish(results, arguments):
+        return 2
     slower = _compare(old, results) if old is not None else 0
     try:
         is_measured = _run_further_comparisons(arguments)

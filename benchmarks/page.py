@@ -1,4 +1,4 @@
-"""Write the figures of a results file into the manual and into the README file beside the results.
+"""Write the figures of a results file into the manual, the project's README and the README file beside the results.
 
 python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmarks.md
 """
@@ -7,17 +7,26 @@ from __future__ import annotations
 
 import argparse
 import re
-import statistics
+from collections.abc import Callable, Iterable
 from pathlib import Path
+from statistics import median
 
-from benchmarks.report import heading, series_tables, whole
-from benchmarks.results import RPCFW, Cell, Results, load, median_of, metric
+from benchmarks.plan import PUBLISHED_ROUNDS
+from benchmarks.processes import ROOT
+from benchmarks.report import comparison, comparison_note, heading, series_tables, whole
+from benchmarks.results import PRODUCTION, RPCFW, Cell, Results, Round, Series, load, median_of, metric
 from benchmarks.subject import Workload
-from benchmarks.tables import Table, number, times
+from benchmarks.tables import Table, number
 
+README = ROOT / "README.md"
 _MARKED = re.compile(r"<!-- ([\w -]+) -->\n.*?<!-- end of \1 -->", re.DOTALL)
 _WELL_KNOWN = ("grpc.aio", "FastAPI", "Pyro5")
 _PROTOCOLS = "![Each protocol beside the fastest other library](../images/benchmark-protocols.svg)"
+HANDLERS = {
+    "rpcfw, handlers that wait": "rpcfw, handler suspends",
+    "rpcfw, built": "rpcfw, handler builds its result",
+}
+"""The summary's label for each subject whose handler does more than return a stored object."""
 BLOCKING_CLIENTS = ("rpcfw, blocking stub", "rpcfw, blocking stub on uvloop", "Pyro5", "thriftpy2")
 STARTED_SERVERS = (
     "rpcfw, rpcfw.serve",
@@ -27,55 +36,105 @@ STARTED_SERVERS = (
 )
 
 
-def summary(results: Results) -> Table:
-    """Return a table that compares rpcfw with the best-known libraries and with the fastest other one."""
+def headline(results: Results) -> Table:
+    """Return the README's table, which has the production call and the small call."""
+
+    def row(call: str, peer: str, ours: list[float], theirs: list[float]) -> list[str]:
+        figures = [number(median(ours)), number(median(theirs)), *comparison(ours, theirs)]
+        return [f"{call}, vs. {peer}", *figures, str(len(ours))]
+
+    rows = [
+        row("Production call", peer, series.rates(RPCFW), series.rates(peer))
+        for series in _production_series(results)
+        for peer in ("grpc.aio", "FastAPI")
+    ]
     ours = results.cell(Workload.GET_ORDER, 64, RPCFW)
+    grpc = results.cell(Workload.GET_ORDER, 64, "grpc.aio")
+    rows.append(row("Small call (best case)", "grpc.aio", _rates(ours), _rates(grpc)))
+    columns = ["Call", "rpcfw, calls per second", "Other library", "Ratio", "Range", "Rounds"]
+    return Table("headline", columns, rows, _measured_on(results))
+
+
+def summary(results: Results) -> Table:
+    """Return a table that compares rpcfw's small call with other handlers and other libraries."""
+    ours = results.cell(Workload.GET_ORDER, 64, RPCFW)
+    cells = _summary_cells(results)
     rows = []
-    peers = results.peers(Workload.GET_ORDER, 64)
-    fastest = max(peers, key=_figure, default=None)
-    shown = [cell for cell in peers if cell is fastest or cell.subject in _WELL_KNOWN]
-    cells = filter(None, [ours, *shown])
-    for cell in sorted(cells, key=_figure, reverse=True):
+    for cell in cells:
         alone = results.cell(Workload.GET_ORDER, 1, cell.subject)
-        ratio = None if cell is ours else results.ratio(ours, cell)
         rows.append(
             [
-                cell.subject,
-                f"{_figure(cell):,.0f}",
-                "" if ratio is None else f"{ratio:.0f}x",
-                "" if alone is None else f"{_figure(alone):,.0f} µs",
+                HANDLERS.get(cell.subject, cell.subject),
+                number(_figure(cell)),
+                *_compared(None if cell is ours else ours, cell, lambda found: found.per_s),
+                "" if alone is None else f"{number(_figure(alone))} µs",
             ]
         )
-    columns = ["Library", "Calls per second", "rpcfw's rate in comparison", "Median latency of a single call"]
-    return Table("summary", columns, rows)
+    columns = [
+        "Library",
+        "Calls per second",
+        "rpcfw's rate in comparison",
+        "Range",
+        "Latency of a single call",
+    ]
+    return Table("summary", columns, rows, comparison_note(_rounds(cells)))
+
+
+def _summary_cells(results: Results) -> list[Cell]:
+    """Return the small calls of rpcfw, the best-known libraries and the fastest other one, by descending rate."""
+    fastest = max(results.peers(Workload.GET_ORDER, 64), key=_figure, default=None)
+    names = (RPCFW, *HANDLERS, *_WELL_KNOWN)
+    cells = results.cells_of(Workload.GET_ORDER, 64)
+    shown = [cell for cell in cells if cell is fastest or cell.subject in names]
+    return sorted(shown, key=_figure, reverse=True)
 
 
 def blocking_calls(results: Results) -> Table:
     """Return a table that compares the blocking stub with other blocking clients."""
     pyro = results.cell(Workload.GET_ORDER, 1, "Pyro5")
-    rows = [
-        [
-            cell.subject,
-            f"{number(_figure(cell))} µs",
-            times(results.ratio(cell, pyro)),
-            f"{number(median_of(cell, lambda found: found.client_cpu_us))} µs",
-            times(_client_cpu_ratio(cell, pyro)),
-        ]
-        for cell in results.cells_of(Workload.GET_ORDER, 1)
-        if cell.subject in BLOCKING_CLIENTS
-    ]
-    columns = ["Client", "Median latency", "Relative to Pyro5", "Client CPU per call", "Relative to Pyro5"]
-    return Table("blocking calls", columns, rows, _measured_on(results))
+    cells = [cell for cell in results.cells_of(Workload.GET_ORDER, 1) if cell.subject in BLOCKING_CLIENTS]
+    rows = []
+    for cell in cells:
+        baseline = None if cell is pyro else pyro
+        rows.append(
+            [
+                cell.subject,
+                f"{number(_figure(cell))} µs",
+                *_compared(cell, baseline, lambda found: found.p50),
+                f"{number(median_of(cell, lambda found: found.client_cpu_us))} µs",
+                *_compared(cell, baseline, lambda found: found.client_cpu_us),
+            ]
+        )
+    relative = ("Relative to Pyro5", "Range")
+    columns = ["Client", "Median latency", *relative, "Client CPU per call", *relative]
+    return Table(
+        "blocking calls", columns, rows, f"{comparison_note(_rounds(cells))}\n\n{_measured_on(results)}"
+    )
 
 
 def startup(results: Results) -> Table:
     """Return a table of the time from the start of a server's process to its first reply."""
-    rows = [
-        [cell.subject, f"{number(_figure(cell))} ms"]
-        for cell in results.cells_of(Workload.COLD_START, 1)
-        if cell.subject in STARTED_SERVERS
+    cells = [cell for cell in results.cells_of(Workload.COLD_START, 1) if cell.subject in STARTED_SERVERS]
+    rows = [[cell.subject, f"{number(_figure(cell))} ms"] for cell in cells]
+    note = f"Figures are medians of {_rounds(cells)} rounds.\n\n{_measured_on(results)}"
+    return Table("startup", ["Server", "Process start to first reply"], rows, note)
+
+
+def with_too_few_rounds(results: Results, *, scripts_only: bool) -> list[str]:
+    """Return the subjects of the manual's tables that have too few successful rounds to be published."""
+    required = [(Workload.GET_ORDER, 1, name) for name in BLOCKING_CLIENTS]
+    required += [(Workload.COLD_START, 1, name) for name in STARTED_SERVERS]
+    if not scripts_only:
+        shown = [cell.subject for cell in _summary_cells(results)]
+        required += [(Workload.GET_ORDER, 64, name) for name in (RPCFW, *HANDLERS, *_WELL_KNOWN, *shown)]
+    names = [
+        name
+        for workload, depth, name in required
+        if len(_rates(results.cell(workload, depth, name))) < PUBLISHED_ROUNDS
     ]
-    return Table("startup", ["Server", "Process start to first reply"], rows, _measured_on(results))
+    if not (scripts_only or _production_series(results)):
+        names.append("the production call")
+    return list(dict.fromkeys(names))
 
 
 def write_script_tables(results: Results, page: Path) -> None:
@@ -87,12 +146,39 @@ def write_script_tables(results: Results, page: Path) -> None:
     page.write_text(text, encoding="utf-8")
 
 
-def _client_cpu_ratio(cell: Cell, other: Cell | None) -> float | None:
-    if other is None:
-        return None
-    pairs = zip(cell.rounds, other.rounds, strict=True)
-    ratios = [ours.client_cpu_us / theirs.client_cpu_us for ours, theirs in pairs if ours and theirs]
-    return statistics.median(ratios) if ratios else None
+def _production_series(results: Results) -> list[Series]:
+    return [series for series in results.series if series.table == PRODUCTION]
+
+
+def _rates(cell: Cell | None) -> list[float]:
+    """Return the calls per second of a cell's successful rounds."""
+    return [found.per_s for found in cell.rounds if found] if cell else []
+
+
+def _rounds(cells: Iterable[Cell]) -> int:
+    """Return the number of successful rounds that all of the cells have."""
+    return min((len(_rates(cell)) for cell in cells), default=0)
+
+
+def _compared(cell: Cell | None, other: Cell | None, figure: Callable[[Round], float | None]) -> list[str]:
+    """Return the ratio of a figure and its range, which are empty if either cell is missing."""
+
+    def figures(of: Cell | None) -> list[float | None]:
+        return [figure(found) if found else None for found in of.rounds] if of else []
+
+    return comparison(figures(cell), figures(other))
+
+
+def _protocols(results: Results) -> str:
+    """Return the chart of protocols with its numbers of rounds."""
+    native = _rounds(_summary_cells(results))
+    others = min(
+        (len(series.rounds[RPCFW]) for series in results.series if series.table != PRODUCTION), default=0
+    )
+    rounds = f"{native} rounds"
+    if others != native:
+        rounds += f" for the native protocol, and of {others} rounds for the others"
+    return f"{_PROTOCOLS}\n\nFigures are medians of {rounds}."
 
 
 def _measured_on(results: Results) -> str:
@@ -113,7 +199,7 @@ def filled(page: str, results: Results) -> str:
         raise ValueError("the page needs '<!-- summary -->' and '<!-- end of summary -->'")
     tables = {"summary": summary(results), **series_tables(results.series, judged=False)}
     bodies = {name: body(table) for name, table in tables.items()}
-    bodies["protocols"] = _PROTOCOLS
+    bodies["protocols"] = _protocols(results)
 
     def replacement(marked: re.Match[str]) -> str:
         name = marked[1]
@@ -121,6 +207,11 @@ def filled(page: str, results: Results) -> str:
         return f"<!-- {name} -->\n\n{text}\n\n<!-- end of {name} -->"
 
     return _MARKED.sub(replacement, page)
+
+
+def with_headline(readme: str, results: Results) -> str:
+    """Return the project's README with the headline figures between its markers."""
+    return with_section(readme, "headline", body(headline(results)))
 
 
 def body(table: Table) -> str:
@@ -131,7 +222,7 @@ def body(table: Table) -> str:
 def with_section(page: str, name: str, text: str) -> str:
     """Return a page with a separate benchmark's text between its markers.
 
-    The name must contain a colon, which hides the markers from `filled`.
+    On the manual's page, the name must contain a colon, which hides the markers from `filled`.
     """
     start = f"<!-- {name} -->"
     end = f"<!-- end of {name} -->"
@@ -152,10 +243,11 @@ def all_figures(results: Results) -> str:
 
 
 def write(file: Path, page: Path) -> None:
-    """Write the tables of a results file into a page, and into the README file beside the results."""
+    """Write the tables of a results file into a page, the project's README and the README file beside the results."""
     results = load(file)
     page.write_text(filled(page.read_text(encoding="utf-8"), results), encoding="utf-8")
     write_script_tables(results, page)
+    README.write_text(with_headline(README.read_text(encoding="utf-8"), results), encoding="utf-8")
     file.with_name("README.md").write_text(all_figures(results), encoding="utf-8")
 
 

@@ -29,7 +29,7 @@ from benchmarks.results import (
     spread,
 )
 from benchmarks.subject import Workload
-from benchmarks.tables import Table, number, times
+from benchmarks.tables import Table, number, ratio_range, times
 
 _NOTES = {
     Workload.GET_ORDER: "The client sends a number, and receives an order with five items in the library's own types.",
@@ -53,7 +53,8 @@ _NOTES = {
 _LEGEND = """\
 - A subject is a library in one configuration. A subject marked "no framework" uses sockets directly.
 - Figures are medians of the rounds.
-- Ratios are computed within a round, so they can differ from the ratio of two medians.
+- A ratio is the median of the ratios within each round, unless a table says otherwise. It can therefore differ from the
+  quotient of two medians, which the manual shows for the small call and the blocking calls.
 - p50 is the median latency, and p99 is its 99th percentile. CPU time is per call or stream item.
 - "vs. baseline" divides the subject's figure by that of the baseline, which is named below the table. For `get order`
   and `echo` with one call in flight, that figure is the median latency. Otherwise, it is the rate or the memory.
@@ -107,20 +108,34 @@ def _cpu_times(name: str, series: Sequence[Series], judged: bool) -> Table:
     return Table(f"CPU time per call: {name}", header, rows, _rounds(series[0]))
 
 
-def rate_ratios(series: Series, subject: str) -> list[float]:
-    """Return rpcfw's calls per second divided by a subject's, for each round."""
-    pairs = zip(series.rounds[RPCFW], series.rounds[subject], strict=False)
-    return [ours.per_s / theirs.per_s for ours, theirs in pairs]
+def comparison(ours: Sequence[float | None], theirs: Sequence[float | None]) -> list[str]:
+    """Return the cells for the quotient of two medians, and for the range of the ratios within each round.
+
+    A failed round is None. If no round failed, the quotient is always within the range.
+    """
+    ratios = [mine / its for mine, its in zip(ours, theirs, strict=False) if mine and its]
+    if not ratios:
+        return ["", ""]
+    quotient = median(filter(None, ours)) / median(filter(None, theirs))
+    return [times(quotient), ratio_range(ratios)]
+
+
+def comparison_note(rounds: int) -> str:
+    """Return the note for a table with the cells of `comparison`."""
+    return (
+        f"Figures are medians of {rounds} rounds, and each ratio is the quotient of two medians. "
+        "Its range shows the lowest and the highest ratio within a round."
+    )
 
 
 def _production(series: Series) -> Table:
     rows = [
         [
             subject,
-            number(median(each.per_s for each in rounds)),
+            number(median(series.rates(subject))),
             _microseconds([each.client_cpu_us for each in rounds]),
             _microseconds([each.server_cpu_us for each in rounds]),
-            *_ratio([] if subject == RPCFW else rate_ratios(series, subject)),
+            *comparison([] if subject == RPCFW else series.rates(RPCFW), series.rates(subject)),
         ]
         for subject, rounds in series.rounds.items()
         if rounds
@@ -133,7 +148,7 @@ def _production(series: Series) -> Table:
         "rpcfw's rate in comparison",
         "Range",
     ]
-    return Table(series.title, header, rows, _rounds(series))
+    return Table(series.title, header, rows, comparison_note(len(series.rounds[RPCFW])))
 
 
 def _rounds(series: Series) -> str:
@@ -146,7 +161,7 @@ def _microseconds(values: Sequence[float]) -> str:
 
 def _ratio(ratios: Sequence[float]) -> list[str]:
     """Return the cells for the median and the range."""
-    return [times(median(ratios)), f"{times(min(ratios))} to {times(max(ratios))}"] if ratios else ["", ""]
+    return [times(median(ratios)), ratio_range(ratios)] if ratios else ["", ""]
 
 
 def _stage(results: Results, workload: Workload, depth: int) -> Table:
@@ -180,10 +195,18 @@ def _stage(results: Results, workload: Workload, depth: int) -> Table:
         if metered:
             row += [number(median_of(cell, pick) or None) for pick in (_server_cpu, _client_cpu)]
         rows.append(row)
-    note = _NOTES[workload]
+    note = _note(results, cells[0])
     if reference is not None:
         note += f' The baseline is "{reference.subject}".'
     return Table(Stage(workload, depth, 0.0).title, header, rows, note)
+
+
+def _note(results: Results, cell: Cell) -> str:
+    """Return the description of a cell's workload, with its number of rounds if that differs from the run's."""
+    note = _NOTES[cell.workload]
+    if len(cell.rounds) != results.settings["rounds"]:
+        note += f" Rounds: {len(cell.rounds)}."
+    return note
 
 
 def _heading(judge: Metric) -> str:
@@ -216,8 +239,9 @@ def _cold(results: Results) -> Table:
         "first reply vs. raw uvloop",
         "memory vs. raw uvloop",
     ]
+    cells = results.cells_of(Workload.COLD_START, 1)
     rows = []
-    for cell in results.cells_of(Workload.COLD_START, 1):
+    for cell in cells:
         reference = results.reference(cell)
         found = [_figure(cell, name) for name in figures]
         memory = None if reference is None else _figure(reference, "server_mib")
@@ -225,7 +249,7 @@ def _cold(results: Results) -> Table:
         row.append(times(results.ratio(cell, reference)))
         row.append(times(found[2] / memory if memory and found[2] else None))
         rows.append(row)
-    return Table("cold start", header, rows, _NOTES[Workload.COLD_START])
+    return Table("cold start", header, rows, _note(results, cells[0]))
 
 
 def _overload(results: Results) -> Table:

@@ -1,7 +1,8 @@
 """The results of a run, as saved in a file, and the ratios computed from them.
 
 A ratio is computed for each round, with the reference of the same round, and the median of these counts. So it does not
-matter if the machine is faster in one round than in another.
+matter if the machine is faster in one round than in another. The manual's tables that show both figures of a ratio
+use `benchmarks.report.comparison` instead.
 """
 
 from __future__ import annotations
@@ -117,6 +118,10 @@ class Series:
         """Return a subject's CPU time per call in each round."""
         found = self.rounds.get(subject, [])
         return [each.server_cpu_us if self.side == "server" else each.client_cpu_us for each in found]
+
+    def rates(self, subject: str) -> list[float]:
+        """Return a subject's calls per second in each round."""
+        return [each.per_s for each in self.rounds.get(subject, [])]
 
     @property
     def fastest(self) -> str | None:

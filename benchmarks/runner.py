@@ -51,17 +51,13 @@ class Runner:
 
     Args:
         results: the results are added here.
-        rounds: number of rounds of each stage.
         progress: receives the progress.
         environment: additional environment variables for the subjects.
     """
 
-    def __init__(
-        self, results: Results, rounds: int, progress: Progress, environment: Mapping[str, str]
-    ) -> None:
+    def __init__(self, results: Results, progress: Progress, environment: Mapping[str, str]) -> None:
         self._environment = environment
         self._results = results
-        self._rounds = rounds
         self._progress = progress
         self._members: list[_Member] = []
         self._running: list[RunningSubject] = []
@@ -72,9 +68,7 @@ class Runner:
             try:
                 self._start(entries, plan, Path(folder))
                 costs = [
-                    stage.cost_s(member.entry.kind, self._rounds)
-                    for stage in plan
-                    for member in self._taking_part(stage)
+                    stage.cost_s(member.entry.kind) for stage in plan for member in self._taking_part(stage)
                 ]
                 self._progress.plan(len(entries) * _STARTING_S + sum(costs))
                 self._progress.advance(len(entries) * _STARTING_S)
@@ -121,12 +115,12 @@ class Runner:
             for member in members
         }
         self._results.cells.extend(cells.values())
-        for number in range(self._rounds):
+        for number in range(stage.rounds):
             # In alternating order, so that a steady change of the machine affects all alike.
             for member in members if number % 2 == 0 else reversed(members):
                 name = member.description.name
-                cost_s = stage.cost_s(member.entry.kind, self._rounds) / self._rounds
-                self._progress.show(f"{stage.title}, round {number + 1} of {self._rounds}: {name}")
+                cost_s = stage.cost_s(member.entry.kind) / stage.rounds
+                self._progress.show(f"{stage.title}, round {number + 1} of {stage.rounds}: {name}")
                 cells[name].rounds.append(self._sample(stage, member, number, folder))
                 self._progress.advance(cost_s)
 

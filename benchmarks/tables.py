@@ -48,6 +48,11 @@ def times(ratio: float | None) -> str:
     return f"{ratio:.{digits}f}x"
 
 
+def ratio_range(ratios: Sequence[float]) -> str:
+    """Return the lowest and the highest ratio, such as ``0.92x to 1.05x``."""
+    return f"{times(min(ratios))} to {times(max(ratios))}"
+
+
 def number(value: float | None) -> str:
     """A number with three significant digits and separators for thousands."""
     if value is None:

@@ -17,12 +17,13 @@ from pathlib import Path
 
 from benchmarks.everyday import cases, checkout, manual, picture, report
 from benchmarks.everyday.rounds import measure
+from benchmarks.plan import PUBLISHED_ROUNDS
 from benchmarks.processes import ROOT, SubjectFailed
 
 PICTURE = ROOT / "docs/images/benchmark-everyday.svg"
 PAGE = ROOT / "docs/internals/benchmarks.md"
 README = ROOT / "benchmarks/README.md"
-FULL = {"rounds": 5, "seconds": 0.3}
+FULL = {"rounds": PUBLISHED_ROUNDS, "seconds": 0.2}
 FEATURES = {"rounds": 5, "seconds": 0.15}
 QUICK = {"rounds": 1, "seconds": 0.1}
 
@@ -83,6 +84,8 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         parser.error("--rounds and --seconds must be positive")
     if options.publish and (options.quick or options.rows != cases.select()):
         parser.error("--publish requires a full run; remove --quick, --features and the filters")
+    if options.publish and options.rounds < PUBLISHED_ROUNDS:
+        parser.error(f"--publish requires at least {PUBLISHED_ROUNDS} rounds")
     if options.json is not None and not options.json.parent.is_dir():
         parser.error(f"--json must name a file in an existing folder, got {options.json}")
     return options

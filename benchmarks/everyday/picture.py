@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING
 from benchmarks.everyday.cases import CALLS, PROTOCOLS, STARTUP, Case, Pairing, Row, Section, Work
 from benchmarks.figures import GREY, OURS, PEERS, STYLE
 from benchmarks.results import Series
-from benchmarks.tables import times
+from benchmarks.tables import ratio_range, times
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 _TITLE = "Server CPU time of rpcfw, relative to FastAPI and grpcio (shorter is better)"
-_SIZE_INCHES = (9.0, 5.2)
+_SIZE_INCHES = (9.0, 6.8)
 _GROUP_GAP = 0.5
 """The space between two kinds of rows, in rows."""
-_LABEL_ROOM = 1.35
+_LABEL_ROOM = 1.75
 """The length of the axis relative to the longest bar."""
 
 
@@ -29,11 +29,13 @@ def draw(series: Mapping[Row, Series], path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    ratios = {row: median(each.ratios) for row, each in series.items() if row.section is Section.PLAIN}
+    ratios = {row: each.ratios for row, each in series.items() if row.section is Section.PLAIN}
     startup = ratios.pop(Row(STARTUP, Case(Work.STARTUP)))
+    longest = max(1.0, *map(median, ratios.values()))
     caption = (
-        "The number in a label is the number of rows in the result. "
-        f"Starting {Case(Work.STARTUP).title} with gRPC takes {times(startup)} FastAPI's CPU time."
+        "The number in a label is the number of rows in the result.\n"
+        f"Starting {Case(Work.STARTUP).title} with gRPC takes {times(median(startup))} FastAPI's CPU time "
+        f"({ratio_range(startup)})."
     )
     with rc_context(STYLE):
         figure = Figure(figsize=_SIZE_INCHES, layout="constrained")
@@ -42,19 +44,22 @@ def draw(series: Mapping[Row, Series], path: Path) -> None:
         panels = figure.subplots(1, len(PROTOCOLS), sharey=True)
         for panel, pairing in zip(panels, PROTOCOLS, strict=True):
             _draw_panel(panel, pairing, [ratios[Row(pairing, case)] for case in CALLS])
-            panel.set_xlim(0, max(1.0, *ratios.values()) * _LABEL_ROOM)
+            panel.set_xlim(0, longest * _LABEL_ROOM)
         panels[0].set_yticks(_positions(), [case.title for case in CALLS])
         panels[0].invert_yaxis()
         figure.savefig(path, transparent=True, metadata={"Date": None, "Title": _TITLE})
 
 
-def _draw_panel(panel: Axes, pairing: Pairing, ratios: list[float]) -> None:
+def _draw_panel(panel: Axes, pairing: Pairing, rows: list[list[float]]) -> None:
+    """Draw a bar for the ratios of each row, labelled with their median and range."""
     positions = _positions()
-    panel.barh(positions, ratios, height=0.7, color=OURS)
+    panel.barh(positions, [median(ratios) for ratios in rows], height=0.7, color=OURS)
     panel.axvline(1, color=PEERS, linewidth=1.5)
-    for position, ratio in zip(positions, ratios, strict=True):
+    for position, ratios in zip(positions, rows, strict=True):
+        ratio = median(ratios)
         anchor = (max(ratio, 1.0), position)  # never on the peer's line
-        panel.annotate(times(ratio), anchor, xytext=(5, 0), textcoords="offset points", va="center")
+        panel.annotate(times(ratio), anchor, xytext=(5, 0), textcoords="offset points")
+        panel.annotate(ratio_range(ratios), anchor, xytext=(5, -9), textcoords="offset points", fontsize=8)
     panel.set_title(f"{pairing.title} vs. {pairing.peer}", loc="left", fontsize="medium", color=GREY)
     panel.set_xticks([1], [f"{pairing.peer} = 1"], color=PEERS)
     panel.tick_params(length=0)

@@ -1,9 +1,8 @@
 """Compare production calls per second in rpcfw, with and without tracing, grpc.aio and FastAPI.
 
-    python -m benchmarks.production [--rounds 7] [--seconds 1.0] [--baseline CHECKOUT]
+    python -m benchmarks.production [--rounds 7] [--seconds 2.0] [--baseline CHECKOUT]
 
-The subjects alternate, and ratios are computed within a round. The exit status is 1 if the target is missed, and 2 if a
-subject fails.
+The subjects alternate. The exit status is 1 if the target is missed, and 2 if a subject fails.
 """
 
 from __future__ import annotations
@@ -20,12 +19,13 @@ from statistics import median
 
 from benchmarks import machine, report
 from benchmarks.catalog import Entry, Kind
+from benchmarks.plan import PUBLISHED_ROUNDS
 from benchmarks.processes import ROOT, RunningSubject, SubjectFailed
 from benchmarks.results import PRODUCTION, RPCFW, Round, Series
 from benchmarks.subject import Task, Workload
 
 IN_FLIGHT = 64
-ROUNDS, SECONDS = 7, 1.0
+ROUNDS, SECONDS = PUBLISHED_ROUNDS, 2.0
 PEERS = {"grpc.aio": "production.on_grpc_aio", "FastAPI": "production.on_fastapi"}
 TARGET = 20
 """The minimum ratio of rpcfw's rate to that of grpc.aio."""
@@ -77,7 +77,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except SubjectFailed as error:
         print(f"error: production call: {error}", file=sys.stderr)
         return 2
-    is_met = median(report.rate_ratios(series, "grpc.aio")) >= TARGET
+    is_met = median(series.rates(RPCFW)) / median(series.rates("grpc.aio")) >= TARGET
     note = _NOTE.format_map(machine.described())
     print(dataclasses.replace(report.series_tables([series])[PRODUCTION], note=note).text())
     print(f"  Target against grpc.aio: {TARGET}x, {'met' if is_met else 'missed'}")

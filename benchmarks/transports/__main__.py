@@ -21,6 +21,7 @@ from pathlib import Path
 from benchmarks import machine
 from benchmarks.catalog import Entry, Kind
 from benchmarks.page import body, with_section
+from benchmarks.plan import PUBLISHED_ROUNDS
 from benchmarks.processes import ROOT, RunningSubject, SubjectFailed
 from benchmarks.progress import Bar
 from benchmarks.results import Round
@@ -89,7 +90,9 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     choices = ", ".join(SUBJECTS)
     parser.add_argument("--only", metavar="ROW,...", default=",".join(SUBJECTS), help=f"any of {choices}")
-    parser.add_argument("--rounds", type=int, default=5, help="the number of rounds (default: %(default)s)")
+    parser.add_argument(
+        "--rounds", type=int, default=PUBLISHED_ROUNDS, help="the number of rounds (default: %(default)s)"
+    )
     parser.add_argument(
         "--seconds", type=float, default=0.2, help="the duration of each sample (default: %(default)s)"
     )
@@ -110,6 +113,8 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         parser.error("--rounds and --seconds must be positive")
     if chosen.publish and selected != SUBJECTS.keys():
         parser.error("--publish requires every row; remove --only")
+    if chosen.publish and chosen.rounds < PUBLISHED_ROUNDS:
+        parser.error(f"--publish requires at least {PUBLISHED_ROUNDS} rounds")
     chosen.only = [name for name in SUBJECTS if name in selected]
     return chosen
 

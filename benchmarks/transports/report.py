@@ -107,12 +107,17 @@ def table(rows: Collection[Row]) -> Table:
 
 
 def notes(rows: Collection[Row]) -> str:
-    """Return the list below the table: the cost of one-way calls, and the machine."""
+    """Return the list below the table: the cost of one-way calls, the rounds and the machine."""
     lines = [
         f"- {row.title}: {times(ratio.median)} the server's CPU time for a call with a reply over TCP ({ratio.range})."
         for row in rows
         if (ratio := row.server_cpu_to_reply)
     ]
+    rounds = min(len(row.rounds[Case.RPCFW]) for row in rows)
+    lines.append(
+        f"- Figures and ratios are medians of {rounds} rounds. "
+        "A range shows the lowest and the highest ratio within a round."
+    )
     hardware = "{cpu}, {cores} cores, {python}".format_map(machine.described())
     lines.append(f"- Measured on {hardware}, rpcfw {machine.versions()['rpcfw']}.")
     return "\n".join(lines)

@@ -20,6 +20,7 @@ KINDS = {
     "rpcfw, TLS": Kind.OURS,
     "rpcfw, overloaded": Kind.OURS,
     "grpc.aio": Kind.PEER,
+    "FastAPI": Kind.PEER,
     "Pyro5": Kind.PEER,
     "nats-py": Kind.PEER,
 }

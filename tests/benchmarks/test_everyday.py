@@ -70,7 +70,10 @@ def test_a_feature_is_compared_with_the_same_call_without_it(size, baseline):
 
 
 def measure_half_the_time(rows, *_):
-    found = {row: series("", "", {"rpcfw": [5], row.pairing.peer: [10]}, row.pairing.at_most) for row in rows}
+    found = {
+        row: series("", "", {"rpcfw": [5] * 7, row.pairing.peer: [10] * 7}, row.pairing.at_most)
+        for row in rows
+    }
     return rounds.Measurement(found, {"rpcfw": "9.9"})
 
 
@@ -103,11 +106,15 @@ def test_publish_writes_the_features_and_names_the_version(monkeypatch, tmp_path
     monkeypatch.setattr(everyday.picture, "draw", lambda *_: None)  # the tests do not require matplotlib
     assert everyday.main(["--publish"]) == 0
     text = readme.read_text("utf-8")
-    assert "| Sync handler; Pydantic models: 1,000 | async handler | 0.50x | 0.50x |\n" in text
-    assert "| Dicts: 50 | FastAPI | 0.50x | 0.50x |\n" in text
+    assert (
+        "| Sync handler; Pydantic models: 1,000 | async handler | 0.50x (0.50x to 0.50x) | 0.50x (0.50x to 0.50x) |\n"
+        in text
+    )
+    assert "| Dicts: 50 | FastAPI | 0.50x (0.50x to 0.50x) | 0.50x (0.50x to 0.50x) |\n" in text
     assert text.count("rpcfw 9.9.") == 3
     text = page.read_text("utf-8")
     assert "rpcfw 9.9." in text
+    assert "Each ratio is the median of 7 rounds" in text
     assert filled(text, load_results(ROOT / "benchmarks/results/latest.json")) == text
 
 
@@ -136,6 +143,7 @@ def test_the_median_ratio_must_meet_the_goal(monkeypatch, capsys, tmp_path, ours
         (["--publish", "--quick"], "requires a full run"),
         (["--publish", "--protocol", "json"], "requires a full run"),
         (["--publish", "--features"], "requires a full run"),
+        (["--publish", "--rounds", "6"], "requires at least 7 rounds"),
         (["--rounds", "0"], "must be positive"),
     ],
 )

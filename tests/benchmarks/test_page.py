@@ -1,22 +1,61 @@
 import re
+import runpy
 
 import pytest
 
+from benchmarks import __main__ as command
 from benchmarks.catalog import entries
-from benchmarks.page import BLOCKING_CLIENTS, STARTED_SERVERS, filled, write_script_tables
+from benchmarks.page import (
+    BLOCKING_CLIENTS,
+    HANDLERS,
+    STARTED_SERVERS,
+    filled,
+    with_headline,
+    with_too_few_rounds,
+    write_script_tables,
+)
 from benchmarks.processes import ROOT
-from benchmarks.results import AWAITED, RPCFW
+from benchmarks.results import AWAITED, PRODUCTION, RPCFW, load
 from benchmarks.subject import Workload
 from tests.benchmarks.results import made_up, series
 
 CALL = Workload.GET_ORDER
 
 
+def complete_run():
+    """Return results with seven rounds of everything that the manual shows."""
+    libraries = (RPCFW, "grpc.aio", "FastAPI", "Pyro5")
+    keys = [(CALL, 64, name) for name in (*libraries, *HANDLERS)]
+    keys += [(CALL, 1, name) for name in (*libraries, *BLOCKING_CLIENTS)]
+    keys += [(Workload.COLD_START, 1, name) for name in STARTED_SERVERS]
+    results = made_up(dict.fromkeys(keys, [10] * 7))
+    results.series.append(series(PRODUCTION, "", dict.fromkeys(libraries[:3], [10] * 7)))
+    return results
+
+
 def test_the_summary_compares_rpcfw_with_the_other_libraries():
     results = made_up({(CALL, 64, RPCFW): [120], (CALL, 64, AWAITED): [100], (CALL, 64, "nats-py"): [30]})
     page = filled("<!-- summary -->\nold\n<!-- end of summary -->\n", results)
-    rows = [[cell.strip() for cell in line.split("|")[1:4]] for line in page.splitlines()[4:-4]]
-    assert rows == [["rpcfw", "120", ""], ["nats-py", "30", "4x"]]
+    assert "| rpcfw | 120 |  |  |  |\n| nats-py | 30.0 | 4.00x | 4.00x to 4.00x |  |\n\n" in page
+
+
+def test_a_ratio_is_the_quotient_of_the_rates_beside_it_and_has_its_range_and_rounds():
+    results = made_up({(CALL, 64, RPCFW): [150, 160, 90], (CALL, 64, "grpc.aio"): [3, 2, 2]})
+    results.series.append(series(PRODUCTION, "", {RPCFW: [10, 20, 40], "grpc.aio": [100, 400, 100]}))
+    page = filled(
+        "<!-- summary -->\n<!-- end of summary --><!-- production -->\n<!-- end of production -->", results
+    )
+    assert "| grpc.aio | 2.00 | 75.0x | 45.0x to 80.0x |" in page
+    assert "| grpc.aio | 10,000 | 100 µs | 100 µs | 5.00x | 2.50x to 20.0x |" in page
+    assert page.count("medians of 3 rounds") == 2
+
+
+def test_the_summary_shows_handlers_that_suspend_or_build_their_result():
+    rates = {RPCFW: [120], "rpcfw, handlers that wait": [60], "rpcfw, built": [80]}
+    results = made_up({(CALL, 64, name): rate for name, rate in rates.items()})
+    page = filled("<!-- summary -->\n<!-- end of summary -->", results)
+    assert "| rpcfw, handler suspends | 60.0 | 2.00x |" in page
+    assert "| rpcfw, handler builds its result | 80.0 | 1.50x |" in page
 
 
 @pytest.mark.parametrize(("rate", "is_shown"), [(30, True), (10, False)])
@@ -33,6 +72,15 @@ def test_each_section_names_the_machine_and_the_version():
     names = ("summary", "protocols", "production")
     page = filled("".join(f"<!-- {name} -->\n<!-- end of {name} -->" for name in names), results)
     assert page.count("abacus, 2 cores, CPython 3.11, rpcfw 0 with the plain core.") == len(names)
+
+
+def test_the_figures_of_the_readme_are_those_of_the_committed_results():
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    assert with_headline(readme, load(ROOT / "benchmarks/results/latest.json")) == readme
+    section = readme.partition("## Performance")[2].partition("\n## ")[0]
+    prose = re.sub(r"(?s)<!-- headline -->.*<!-- end of headline -->", "", section)
+    assert "(docs/internals/benchmarks.md)" in prose
+    assert re.findall(r"\b\d+", prose) == []
 
 
 def test_the_manual_has_measured_figures_only_between_markers():
@@ -52,8 +100,8 @@ def test_each_table_goes_between_its_own_markers():
     assert grpc == "\n<!-- gRPC -->\n\nNot measured in this run.\n\n<!-- end of gRPC -->\n"
 
 
-def test_the_tables_for_scripts_name_existing_subjects():
-    assert {*BLOCKING_CLIENTS, *STARTED_SERVERS} <= {entry.name for entry in entries()}
+def test_the_tables_name_existing_subjects():
+    assert {*BLOCKING_CLIENTS, *STARTED_SERVERS, *HANDLERS} <= {entry.name for entry in entries()}
 
 
 def test_blocking_calls_are_compared_with_pyro5_and_an_unmeasured_table_is_kept(tmp_path):
@@ -67,8 +115,53 @@ def test_blocking_calls_are_compared_with_pyro5_and_an_unmeasured_table_is_kept(
     page.write_text(section("blocking calls") + section("startup"))
     write_script_tables(results, page)
     text = page.read_text(encoding="utf-8")
-    assert "| rpcfw, blocking stub | 150 µs | 0.75x | 120 µs | 1.20x |" in text
+    assert (
+        "| rpcfw, blocking stub | 150 µs | 0.75x | 0.75x to 0.75x | 120 µs | 1.20x | 1.20x to 1.20x |" in text
+    )
     assert text.endswith(section("startup"))
+
+
+@pytest.mark.parametrize(
+    "options", ["--rounds 6", "--scripts --rounds 6", "--quick", "--only echo", "--subjects tls"]
+)
+def test_a_short_or_partial_run_cannot_be_published(monkeypatch, capsys, tmp_path, options):
+    monkeypatch.setattr(
+        "sys.argv", ["benchmarks", "--publish", f"--json={tmp_path}/new.json", *options.split()]
+    )
+    monkeypatch.setattr(command, "_measure", lambda _: pytest.fail("the run was started"))
+    with pytest.raises(SystemExit, match="2"):
+        command.main()
+    assert "error: --publish requires" in capsys.readouterr().err
+
+
+def test_a_failed_round_or_a_missing_subject_leaves_too_few_rounds():
+    results = complete_run()
+    assert with_too_few_rounds(results, scripts_only=False) == []
+    results.cell(CALL, 64, "grpc.aio").rounds[0] = None
+    results.cells.remove(results.cell(CALL, 1, "thriftpy2"))
+    results.series.clear()
+    assert with_too_few_rounds(results, scripts_only=True) == ["thriftpy2"]
+    assert with_too_few_rounds(results, scripts_only=False) == [
+        "thriftpy2",
+        "grpc.aio",
+        "the production call",
+    ]
+
+
+def test_a_run_with_too_few_successful_rounds_is_not_published(monkeypatch, capsys, tmp_path):
+    monkeypatch.setattr("sys.argv", ["benchmarks", "--scripts", "--publish"])
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    monkeypatch.setattr(command, "_measure", lambda _: made_up({}))
+    monkeypatch.setattr(command, "_PAGE", tmp_path / "missing.md")
+    assert command.main() == 2
+    assert "nothing was published" in capsys.readouterr().err
+
+
+def test_the_links_and_images_of_the_reports_work_on_the_site():
+    convert = runpy.run_path(str(ROOT / ".ci/site_pages.py"))["convert_links"]
+    text = "![chart](../docs/images/transports.svg) [report](results/README.md#workers)"
+    site = {"images/transports.svg", "benchmarks/results/README.md"}
+    assert convert(text, "benchmarks/README.md", site) == text.replace("docs/", "")
 
 
 def test_a_page_without_markers_is_rejected():

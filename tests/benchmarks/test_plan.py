@@ -69,6 +69,13 @@ def test_variants_and_peers_run_only_in_their_applicable_cells() -> None:
     assert idle == [1_000]
 
 
+def test_only_the_stages_in_the_manual_take_seven_rounds() -> None:
+    longer = {stage.title: stage.rounds for stage in stages(quick=False) if stage.rounds != 3}
+    assert longer == {"get order, 1 in flight": 7, "get order, 64 in flight": 7, "cold start": 7}
+    assert {stage.rounds for stage in stages(quick=True)} == {1}
+    assert {stage.rounds for stage in stages(quick=False, rounds=15)} == {15}
+
+
 def test_every_workload_is_in_the_plan_and_only_those_asked_for() -> None:
     for quick in (False, True):
         assert {stage.workload for stage in stages(quick=quick)} == set(Workload)

@@ -80,6 +80,7 @@ def test_json_goes_to_standard_output_or_a_file(turns, capsys, tmp_path):
 def test_the_published_table_survives_the_main_benchmark(turns):
     assert command.main(["--publish"]) == 0
     assert "| TLS | 1,000 |" in page.filled(command.PAGE.read_text("utf-8"), made_up({}))
+    assert "medians of 7 rounds" in command.PAGE.read_text("utf-8").partition("<!-- transports: table -->")[2]
     assert command.PUBLISHED_PICTURE.exists()
 
 
@@ -95,7 +96,9 @@ def test_a_failure_names_its_row(turns, monkeypatch):
         command.measure(["tls"], 1, 0.1)
 
 
-@pytest.mark.parametrize("arguments", ["--only ftp", "--rounds 0", "--seconds nan", "--publish --only tcp"])
+@pytest.mark.parametrize(
+    "arguments", ["--only ftp", "--rounds 0", "--seconds nan", "--publish --only tcp", "--publish --rounds 6"]
+)
 def test_invalid_arguments_are_rejected(turns, arguments):
     with pytest.raises(SystemExit, match="2"):
         command.main(arguments.split())
