@@ -127,6 +127,25 @@ def test_assigning_to_a_property_of_a_blocking_reference_is_rejected():
             light.power = 0
 
 
+def test_every_listed_attribute_can_be_read(stub):
+    assert "measure" in dir(stub)
+    assert [name for name in dir(stub) if not name.startswith("_") and not hasattr(stub, name)] == []
+
+
+def test_a_subclass_lists_the_properties_that_it_has(connect, generated):
+    class Listing(Dimmable):
+        def __dir__(self):
+            return [*super().__dir__(), "extra"]
+
+    class Mixed(generated, Listing):
+        pass
+
+    mixed = Mixed(connect(URL))
+    assert "model" not in dir(mixed)
+    mixed.model = "L2"
+    assert {"power", "model", "extra"} <= {*dir(mixed)}
+
+
 def test_stubs_can_be_patched(stub):
     stub.label = "hall"
     mock.create_autospec(type(stub), instance=True).power = 2

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+from typing import Any
 
 
 class _PropertyGuard:
@@ -50,6 +51,19 @@ def guard_properties(stub_class: type, interface: type) -> None:
             continue
         if isinstance(inspect.getattr_static(interface, name, None), property | functools.cached_property):
             setattr(stub_class, name, _PropertyGuard(stub_class, interface, name))
+            _list_readable_names(stub_class)
+
+
+def _list_readable_names(stub_class: type[Any]) -> None:
+    """Omit the guarded properties from `dir(stub)`, because callers expect to be able to read every name in it."""
+
+    def is_readable(stub: object, name: str) -> bool:
+        return name in vars(stub) or not isinstance(inspect.getattr_static(stub, name, None), _PropertyGuard)
+
+    def __dir__(stub: object) -> list[str]:
+        return [name for name in super(stub_class, stub).__dir__() if is_readable(stub, name)]
+
+    stub_class.__dir__ = __dir__  # type: ignore[assignment]
 
 
 def restore_hidden_members(stub_class: type) -> None:
