@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import inspect
+from unittest import mock
 
 import httpx
 import pytest
@@ -355,6 +357,23 @@ def test_class_decorators_can_read_every_member(project):
     program = build(project, "skeleton", members="def _help(self): ...\n@property\ndef size(self): ...")
     for cls in (program.Red, program.stubs.LaserStub):
         assert [name for name in dir(cls) if not hasattr(cls, name)] == []
+
+
+def test_autospec_checks_the_arguments_of_local_methods(project):
+    members = (
+        "def _own(self, n): ...\n@staticmethod\ndef _static(n): ...\n@classmethod\ndef _shared(cls, n): ..."
+    )
+    program = build(project, "skeleton", members=members)
+
+    class Both(program.Common, program.contract.Device): ...
+
+    assert not inspect.iscoroutinefunction(inspect.getattr_static(Both, "_own"))
+    for cls in (program.Common, Both):
+        fake = mock.create_autospec(cls, instance=True)
+        for method in (fake._own, fake._static, fake._shared):
+            method(1)
+            with pytest.raises(TypeError):
+                method(1, 2)
 
 
 def test_local_method_is_not_the_default_of_a_dataclass_field(project):

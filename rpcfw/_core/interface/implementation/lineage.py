@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import inspect
 from collections.abc import Callable, Iterable
+from types import MethodType
 from typing import Any
 
 from rpcfw._core.checks.function_bodies import is_empty
@@ -49,6 +50,22 @@ class LocalMethod:
         return member.__get__(instance, owner) if hasattr(type(member), "__get__") else member
 
 
+class _LocalInstanceMethod(LocalMethod):
+    """A `LocalMethod` for an ordinary `def`.
+
+    `mock.create_autospec` only omits `self` from a signature if the class's member is a function or a method. This
+    passes as a method, because class decorators would try to wrap a function.
+    """
+
+    __class__ = MethodType  # type: ignore[assignment]
+
+    def __init__(self, skeleton: type[Any], name: str) -> None:
+        super().__init__(skeleton, name)
+        # `inspect` expects every method to have these two.
+        self.__func__ = LocalMethod(skeleton, name)
+        self.__self__ = None
+
+
 def add_local_methods(skeleton: type) -> None:
     """Let a skeleton use the methods of its interface that are neither remote nor abstract."""
     spec = vars(skeleton)[SERVICE_ATTRIBUTE]
@@ -58,7 +75,8 @@ def add_local_methods(skeleton: type) -> None:
     for interface in interfaces_behind(skeleton):
         for name, member in vars(interface).items():
             if name not in taken and not name.startswith("__") and _is_inheritable_method(member):
-                setattr(skeleton, name, LocalMethod(skeleton, name))
+                descriptor = _LocalInstanceMethod if inspect.isfunction(member) else LocalMethod
+                setattr(skeleton, name, descriptor(skeleton, name))
 
 
 def interfaces_behind(cls: type) -> list[type]:
