@@ -13,6 +13,7 @@ from unittest import mock
 import django, pydantic, rpcfw
 from django.conf import settings
 from django.db import connection, models
+from rpcfw._core import snapshot
 
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}})
 django.setup()
@@ -83,6 +84,9 @@ async def main(middleware):
         with mock.patch("rpcfw._core.results._load_rows") as load_rows:
             assert await files.loaded() == Name(name="docs")
         assert not load_rows.called, "a row without lazy fields was converted twice"
+        with mock.patch("rpcfw._core.snapshot._share", wraps=snapshot._share) as share:
+            await files.query()
+        assert share.called == bool(middleware), "rows that are encoded in their thread need not be listed"
 
 with connection.schema_editor() as editor:
     editor.create_model(Folder)
