@@ -6,6 +6,7 @@ import enum
 import sys
 from decimal import Decimal
 from typing import Any, TypedDict
+from unittest import mock
 
 import msgspec
 import numpy as np
@@ -14,7 +15,7 @@ import pytest
 from sqlalchemy.engine.result import result_tuple
 
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.send import numbers
+from rpcfw._core.codec.send import msgpack, numbers
 from rpcfw._core.result_copy import encode_copy, encode_copy_for_json
 
 ROWS = 500
@@ -36,6 +37,11 @@ class Labelled(int, enum.Enum):
 class Totals(TypedDict):
     day: int
     total: float
+
+
+class Report(TypedDict):
+    rows: list[Totals]
+    mean: float
 
 
 class User(pydantic.BaseModel):
@@ -121,6 +127,18 @@ def test_rows_are_sent_with_their_declared_numbers(declared, row, sent):
 def test_rows_are_checked_together(declared, row):
     assert library_calls(plan_of(list[declared]).encode, [row] * ROWS) < ROWS
     assert library_calls(plan_of(dict[int, declared]).encode, dict.fromkeys(range(ROWS), row)) < ROWS
+
+
+def test_a_decimal_beside_typed_dicts_does_not_call_python_for_each(monkeypatch):
+    rows = [{"day": 1, "total": 0.5}] * ROWS
+    report = {"rows": rows, "mean": Decimal("0.5")}
+    encode = plan_of(Report).encode
+    assert encode(report) == msgspec.msgpack.encode({"rows": rows, "mean": 0.5})
+    # The pure-Python core has its own calls for each row, so only count the comparisons of a row's keys.
+    tests = mock.Mock(wraps=msgpack.is_exact)
+    monkeypatch.setattr(msgpack, "is_exact", tests)
+    encode(report)
+    assert tests.call_count < ROWS
 
 
 @pytest.mark.parametrize(

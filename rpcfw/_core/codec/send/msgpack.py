@@ -158,7 +158,7 @@ class Reducer(Walker, Policy):
         def build() -> Convert:
             reduce = self.always(node)
             if self.converts_numbers and node.holds(_is_plain_row, Reach.OUTSIDE_CLASSES):
-                reduce = if_exact(expectation(node, _UnchangedNumbers(self)), same, reduce)
+                reduce = self._unless_unchanged(node, reduce)
 
             def unless_scalar(value: object) -> object:
                 return value if isinstance(value, _SCALAR_CLASSES) else reduce(value)
@@ -202,6 +202,14 @@ class Reducer(Walker, Policy):
         return isinstance(node, Union) and any(
             reducer.converts_scalars(each) for each, reducer in self._members(node)
         )
+
+    def _unless_unchanged(self, node: Node, reduce: Convert) -> Convert:
+        """Wrap `reduce` so that it skips a value whose encoding would not change."""
+        test_all = if_exact(expectation(node, _UnchangedNumbers(self)), same, reduce)
+        if not node.holds(_is_collection):
+            return test_all
+        # One `Decimal` beside a long list fails the test, so look for it before testing each row of the list.
+        return if_exact(expectation(node, _UnchangedOutsideCollections(self)), test_all, reduce)
 
     def _keeping_numbers(self) -> Reducer:
         return dataclasses.replace(self, converts_numbers=False)
@@ -615,6 +623,17 @@ class _UnchangedNumbers(Policy):
         if self.reducer.may_change(node):
             return builder.of(node, self)
         return unchanged_numbers(node) or self.reducer.expected(node)
+
+
+class _UnchangedOutsideCollections(_UnchangedNumbers):
+    """Like `_UnchangedNumbers`, but it does not inspect lists, sets and dicts."""
+
+    def is_open(self, node: Node) -> bool:
+        return _is_collection(node) or super().is_open(node)
+
+
+def _is_collection(node: Node) -> bool:
+    return isinstance(node, Items | Entries)
 
 
 def _is_plain_row(node: Node) -> bool:
