@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import datetime
+import threading
 import uuid
 from decimal import Decimal
 from typing import Annotated, Any
@@ -82,8 +83,25 @@ async def test_idempotency_cache_replays_the_first_reply(kind):
     assert received == [kind(cents=200)]
 
 
+class Order(BaseModel):
+    price: pydantic.Json[Price]
+    fees: pydantic.Json[list[Cents]]
+
+
+class LockedOrder(Order):
+    _lock: object = pydantic.PrivateAttr(default_factory=threading.Lock)
+
+
 @rpcfw.service
 class Pool:
+    @rpcfw.in_process
+    def amounts(self, order: Order) -> list[float]:
+        return [order.price.cents, *order.fees]
+
+    @rpcfw.in_process
+    def count_fees(self, order: LockedOrder) -> int:
+        return len(order.fees)
+
     @rpcfw.in_process
     def echo(self, line: Line, price: Price) -> tuple[Line, Price]:
         return line, price
@@ -106,6 +124,9 @@ async def test_in_process_does_not_serialize_arguments_results_or_errors():
         rpcfw.connect(server.endpoint) as client,
     ):
         assert await client.stub(Pool).echo(*sent) == expected
+        texts = {"price": '{"cents": 20000}', "fees": "[300]"}
+        assert await client.stub(Pool).amounts(Order(**texts)) == [200, 3]
+        assert await client.stub(Pool).count_fees(LockedOrder(**texts)) == 1  # it cannot be pickled
         assert await client.stub(Pool).report() == {"password": "**********"}
         with pytest.raises(TooMuch) as raised:
             await client.stub(Pool).fail(*sent)

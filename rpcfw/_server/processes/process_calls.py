@@ -1,7 +1,7 @@
 """Runs calls and streams in the process pool. This module has both the server's side and the worker's side.
 
-Arguments and results are passed to other processes as encoded messages. The pool itself never unpickles user objects,
-so they cannot break it.
+Arguments and results are passed to other processes as bytes. The pool itself never unpickles user objects, so they
+cannot break it.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import functools
 import math
+import pickle  # noqa: TID251  # only between a server and its own pool, never for a peer's bytes
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Mapping
 from concurrent.futures import BrokenExecutor
@@ -29,6 +30,8 @@ from rpcfw._core.result_copy import decode_copy, encode_copy
 from rpcfw._core.results import context_of
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
+from rpcfw._core.tree import Node
+from rpcfw._core.tree.traits import has_note, runs_serializers
 from rpcfw._protocols import dispatcher as _dispatcher  # noqa: F401  # loads the package before its submodule
 from rpcfw._protocols.dispatcher.outcomes import declared_as, how_to_declare
 from rpcfw._protocols.native.failures import pack_failure, unpack_failure
@@ -58,10 +61,13 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
         )
     target = _CallTarget(executors.add_object(implementation), method.service, method.name)
     sources = sources_of(implementation)
+    prefers_pickle = any(node.holds(_is_serialized_json) for node in codec.arguments.nodes)
 
     async def run(call: Call, target: _CallTarget) -> bytes:
-        data = codec.encode_arguments(call.arguments)
-        target = target._replace(caller=(call.principal.name, *call.principal.roles))
+        pickled = _pickled(call.arguments) if prefers_pickle else None
+        data = pickled or codec.encode_arguments(call.arguments)
+        caller = (call.principal.name, *call.principal.roles)
+        target = target._replace(caller=caller, is_pickled=pickled is not None)
         outcome = await _in_process(executors, target, sources, data, call)
         if outcome.result is not None:
             return outcome.result
@@ -106,6 +112,19 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
         return stream(call)
 
     return handle_stream_in_process if method.kind.streams_out else handle_in_process
+
+
+def _is_serialized_json(node: Node) -> bool:
+    """Return whether a type is `Json[...]` with a serializer in it, which the codec would run a second time."""
+    return has_note(node, "Json") and node.holds(runs_serializers)
+
+
+def _pickled(arguments: tuple[Any, ...]) -> bytes | None:
+    """Return the pickled arguments, or None if they cannot be pickled."""
+    try:
+        return pickle.dumps(arguments)
+    except Exception:  # a class's own `__reduce__` may raise anything
+        return None
 
 
 async def start_pool(executors: Executors) -> None:
@@ -201,6 +220,7 @@ class _CallTarget(NamedTuple):
 
     A snapshot of the instance and its `sources` are only included if the worker does not have the instance yet. For a
     stream, `pipe` is the path of its `ItemPipe`. `caller` holds the caller's name, followed by the roles.
+    `is_pickled` is true if the arguments are pickled instead of encoded.
     """
 
     key: int
@@ -210,6 +230,7 @@ class _CallTarget(NamedTuple):
     pipe: str = ""
     sources: tuple[ModuleDigest, ...] = ()
     caller: tuple[str, ...] = ("",)
+    is_pickled: bool = False
 
 
 class _Outcome(NamedTuple):
@@ -316,7 +337,8 @@ def _run_in_process(
         method = _methods_of(target.key, target.service)[target.method]
         codec = codec_of(method, stored=True)
         function = with_keywords(getattr(instance, method.attribute), method)
-        arguments = receiving_arrays(codec.arguments.decode_stored)(data)
+        decode = pickle.loads if target.is_pickled else receiving_arrays(codec.arguments.decode_stored)
+        arguments = decode(data)
         if is_abandoned(slot):
             raise RpcError(
                 Code.DEADLINE_EXCEEDED, f"{method.path}: the deadline passed before a process was free"

@@ -17,8 +17,7 @@ These values are exceptions:
 - A secret with a JSON serializer is stored unmasked outside a model.
 - If a necessary serializer drops an excluded field that is set, storing a model fails. Another class loses the field.
 - Storing fails if an excluded field refers back to its parent.
-- A serializer inside `Json[Model]` runs twice on the argument of an `in_process` method, which can change its value.
-  Declare the field as `Model` instead.
+- A serializer inside `Json[...]` always runs. `in_process` therefore pickles such arguments if it can.
 """
 
 from __future__ import annotations
