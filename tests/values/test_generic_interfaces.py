@@ -12,7 +12,7 @@ import pytest
 from typing_extensions import TypeAliasType, TypedDict
 
 import rpcfw
-from rpcfw._core.codec import plan_of
+from rpcfw._core.codec import encode_value, plan_of
 from rpcfw._core.hints.variables import substitute
 from rpcfw._core.interface import spec_of
 from rpcfw._protocols.protobuf.layout import ProtoFileBuilder
@@ -151,9 +151,12 @@ def test_a_variable_is_bound_in_a_callback():
     assert bound == Callable[[Page[User], User], Awaitable[Page[User]]]
 
 
-def test_a_union_member_that_was_stored_with_an_unbound_variable_is_read():
-    stored = plan_of(Page[T] | User).encode(Page[T](items=[{"name": "ann"}]))
-    assert b"Page[~T]" in stored
+@pytest.mark.parametrize(
+    "name", ["Page[~T]", "Page[TypeVar]", Page[T].__name__], ids=["old", "new", "installed"]
+)
+def test_a_union_member_that_was_stored_with_an_unbound_variable_is_read(name):
+    # The name depends on the versions of Python and pydantic.
+    stored = encode_value({"$member": name, "$value": {"items": [{"name": "ann"}]}})
     assert plan_of(Page[User] | User).decode(stored) == page(User(name="ann"))
     other = plan_of(Page[int] | User).encode(Page[int](items=[]))
     with pytest.raises(Exception, match="the union has no member"):
