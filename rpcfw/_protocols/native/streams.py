@@ -173,6 +173,8 @@ class ItemSender:
                     await self._send_batch()
                     writer.flush()
                     await asyncio.sleep(0)  # some loops only write between iterations
+                    # With many streams, that iteration can exceed `_BATCH_S`, and would make every item due.
+                    self._due_at = clock() + _BATCH_S
                 elif size >= _BATCH_BYTES or (
                     count >= _BATCH_ITEMS and (size >= _TINY_BATCH_BYTES or count >= _TINY_BATCH_ITEMS)
                 ):
