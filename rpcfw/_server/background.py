@@ -189,13 +189,28 @@ async def wait_for_shutdown() -> None:
     await background.shutting_down.wait()
 
 
-def _current_server(caller: str) -> tuple[ServerContext | None, Dispatcher, Background]:
-    """Return the context of the current call, if there is one, and the parts of the server that runs this code."""
+async def is_handler_task(dispatcher: Dispatcher) -> bool:
+    """Return whether the current task runs one of a dispatcher's calls. Tasks that a handler has started do not."""
+    context, own = _locate()
+    if context is None or own is not dispatcher:
+        return False
+    if context.task is False:  # a handler that starts eagerly only gets its task when it first suspends
+        await asyncio.sleep(0)
+    return context.task is asyncio.current_task()
+
+
+def _locate() -> tuple[ServerContext | None, Dispatcher | None]:
+    """Return the context of the current call and the dispatcher that runs this code, as far as they exist."""
     call = serving()
     # `ServerContext.locate` returns the real context and its dispatcher, even if a middleware has wrapped the context.
     # Background work has no current call, so `after_reply` sets `_background_dispatcher` for it.
     locate = None if call is None else getattr(call.server_context, "locate", None)
-    context, dispatcher = (None, _background_dispatcher.get()) if locate is None else locate()
+    return (None, _background_dispatcher.get()) if locate is None else locate()
+
+
+def _current_server(caller: str) -> tuple[ServerContext | None, Dispatcher, Background]:
+    """Return the context of the current call, if there is one, and the parts of the server that runs this code."""
+    context, dispatcher = _locate()
     if dispatcher is None or not isinstance(dispatcher.background, Background):
         raise LookupError(
             f"{caller}() can only be called in a server's handler or background work, and not in an "

@@ -43,7 +43,7 @@ from rpcfw._protocols.native.datagram import Datagrams
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.server.connections import ServerConnections
 from rpcfw._protocols.native.server.limits import Limits
-from rpcfw._server.background import Background
+from rpcfw._server.background import Background, is_handler_task
 from rpcfw._server.drain import ENDING_S, PARTING_S, Drain
 from rpcfw._server.executors import Executors
 from rpcfw._server.lifespan import PATIENCE_S, Lifespan, Lifespans, sources_of
@@ -479,9 +479,15 @@ class Server:
         after the grace period are cancelled. Cancelling this call closes the server immediately. If you call it more
         than once, all calls wait for the same shutdown. Exceptions from the lifespan propagate.
 
+        In one of the server's own handlers, this only starts the shutdown, which waits for that handler.
+
         Args:
             grace_s: the grace period in seconds. Defaults to the server's `grace_s`.
         """
+        # If there is no grace period left, the handler is about to be cancelled, and cannot reply.
+        if not self._drain.cut.is_set() and await is_handler_task(self._dispatcher):
+            self._begin_drain(grace_s)
+            return
         # Shutdown waits for background tasks. If one of them is the caller, it must not wait for itself.
         self._background.exempt_current_task()
         try:

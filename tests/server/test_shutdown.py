@@ -17,7 +17,10 @@ from rpcfw import Code, RpcError, TlsConfig
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.wire.frames import GOAWAY
 from rpcfw._protocols.native.wire.handshake import Hello
+from rpcfw.grpc import Grpc
+from rpcfw.http import Http
 from rpcfw.transport import TlsTransport
+from tests.protocols.http.raw import Connection
 from tests.support.contract import Contract, Service, Step
 from tests.support.harness import Harness, connection_of, limits
 from tests.support.virtual_time import now, virtual_time
@@ -35,6 +38,15 @@ class Ending:
 
     async def close(self) -> None:
         await self.server.close()
+
+    async def drain(self) -> str:
+        await self.server.drain()
+        return "bye"
+
+    async def drain_in_task(self) -> None:
+        self.draining = asyncio.create_task(self.server.drain())
+        await asyncio.sleep(0.01)
+        assert not self.draining.done()
 
 
 def assert_ended(server: rpcfw.Server) -> None:
@@ -174,3 +186,41 @@ def test_a_client_that_ignores_goaway_is_disconnected_after_its_last_call(reason
         await harness.close()
 
     scenario()
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize(
+    "middleware", [[], [lambda handler: lambda call: handler(call)]], ids=["plain", "middleware"]
+)
+@pytest.mark.parametrize("protocol", ["tcp", "grpc", "http"])
+async def test_a_handler_that_drains_its_server_replies(protocol: str, middleware: list[Any]) -> None:
+    ending = Ending()
+    options: dict[str, Any] = {"protocols": [Grpc(), Http()], "middleware": middleware}
+    async with rpcfw.serve(ending, listen="tcp://127.0.0.1:0", **options) as server, asyncio.timeout(30):
+        ending.server = server
+        if protocol == "http":
+            connection = await Connection.open(server.endpoint.address)
+            assert (await connection.ask("/tests.Ending/drain", {})).json() == "bye"
+            connection.close()
+        else:
+            async with rpcfw.connect(f"{protocol}://127.0.0.1:{server.endpoint.port}") as client:
+                assert await client.stub(Ending).drain() == "bye"
+        await server.wait_closed()
+
+
+async def test_a_handler_waits_for_the_drain_of_another_server() -> None:
+    ending = Ending()
+    async with rpcfw.serve(Ending()) as other, rpcfw.serve(ending) as server:
+        ending.server = other
+        async with rpcfw.connect(server.endpoint) as client:
+            await client.stub(Ending).drain()
+            assert other._closed.is_set()
+
+
+async def test_a_task_that_a_handler_starts_waits_for_the_whole_drain() -> None:
+    ending = Ending()
+    async with rpcfw.serve(ending) as server, rpcfw.connect(server.endpoint) as client:
+        ending.server = server
+        await client.stub(Ending).drain_in_task()
+        await ending.draining
+        assert server._closed.is_set()
