@@ -47,6 +47,7 @@ _QUOTED_ERRORS = ("int_", "float_", "bool_", "finite_", "greater_", "less_", "li
 """The types of pydantic errors that quote the value. They concern fields that do not hold free text."""
 _PLACEHOLDER = re.compile(r"\$\{[A-Z_][A-Z\d_]*(:[^${}]*)?\}")
 _SERVICE_LINK = re.compile(r"(.*_)?port=(tcp|udp|sctp)://.*")  # Kubernetes sets NAME_PORT for each service
+_CLUSTER_URL = re.compile(r"\w+://([\d.]+|\[[\da-f:]+\]):\d+")  # the value of such a link has an IP address
 _CREDENTIALS = (
     r"(://[^:/@\s]*:)(?:\S*|[^@/]*)(?=@)",  # SQLAlchemy accepts passwords that are not percent-encoded
     r"(https?://)[^:/@\s]+(?=@)",
@@ -102,7 +103,7 @@ class ConfigSnapshot(Generic[T]):
             self._add_document(name, document)
         self._add_nested_environment()
         for name, values in above:
-            self._add(name, self._respelled(values), is_strict=False)
+            self._add(name, self._respelled(self._without_links(values)), is_strict=False)
         self._add("command line", overrides)
         # A table such as [shpo] may be a misspelling of [shop], or may be unrelated. It is therefore only an error if
         # no source configures the class.
@@ -175,6 +176,19 @@ class ConfigSnapshot(Generic[T]):
             key: self._respelled(value, *path, key) if isinstance(value, dict) else value
             for key, value in zip(keys, values.values(), strict=True)
         }
+
+    def _without_links(self, values: dict[str, Any], *path: str) -> dict[str, Any]:
+        """Drop the service links of Kubernetes that would replace a port number in the layers so far.
+
+        Where those layers have anything else, the setting may well take a URL.
+        """
+        kept = {}
+        for key, value in values.items():
+            if isinstance(value, dict):
+                kept[key] = self._without_links(value, *path, key)
+            elif not (_is_service_link(key, value) and str(self._value_at([*path, key])).isdecimal()):
+                kept[key] = value
+        return kept
 
     def _types_at(self, key: Key) -> list[Any]:
         is_ours = [*map(folded, key[: len(self._section)])] == [*map(folded, self._section)]
@@ -440,6 +454,10 @@ class _ExactEnvironment(settings.EnvSettingsSource):
         decoded = super().decode_complex_value(field_name, field, value)
         # The base class returns the text itself if decoding is disabled for the field, as with `NoDecode`.
         return value if decoded is value else json.loads(value, parse_float=parse_float)
+
+
+def _is_service_link(key: str, value: object) -> bool:
+    return bool(_SERVICE_LINK.match(f"{folded(key)}={value}") and _CLUSTER_URL.fullmatch(str(value)))
 
 
 def _nested_at(path: Sequence[str], value: Any) -> Any:

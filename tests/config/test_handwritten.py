@@ -422,3 +422,43 @@ async def test_each_file_of_a_class_is_checked_on_its_own(tmp_path, is_nested, f
         getattr(found, "own", found).model_dump()
         == {"size": 5000, "keys": [1], "token": "t", "host": "a"} | changes
     )
+
+
+@pytest.mark.parametrize(
+    ("options", "field", "document"),
+    [
+        ({}, {"redis_port": (int, 1)}, "redis_port: 6380"),
+        ({}, {"redis_port": (str, "1")}, "Redis-Port: '6380'"),
+        ({}, {"cache": (int, Field(1, alias="REDIS_PORT"))}, "REDIS_PORT: 6380"),
+        ({"env_prefix": "REDIS_"}, {"port": (int, 1)}, "port: 6380"),
+        (
+            {"env_nested_delimiter": "_"},
+            {"redis": (create_model("Redis", port=(int, 1)), None)},
+            "redis: {port: 6380}",
+        ),
+    ],
+)
+@pytest.mark.parametrize("link", ["tcp://10.96.0.7:6379", "udp://[fd00::7]:6379"])
+def test_a_service_link_does_not_override_a_port_number(options, field, document, link, monkeypatch):
+    model = create_model("App", __base__=BaseSettings, __cls_kwargs__=options, **field)
+    monkeypatch.setenv("REDIS_PORT", link)
+    (setting,) = Config(model, save("a.yaml", document)).explain()
+    assert str(setting.value) == "6380"
+    assert setting.source.endswith("a.yaml")
+
+
+@pytest.mark.parametrize(
+    ("name", "in_file", "url"),
+    [
+        ("serial_port", "/dev/ttyS0", "tcp://10.0.0.7:4001"),
+        ("events_port", "tcp://127.0.0.1:5555", "tcp://10.0.0.7:5555"),
+        ("events_port", "5555", "tcp://broker:5555"),
+        ("events_port", None, "tcp://10.0.0.7:5555"),
+        ("export", "5555", "tcp://10.0.0.7:5555"),
+    ],
+)
+def test_a_url_that_is_set_on_purpose_overrides_a_file(name, in_file, url, monkeypatch):
+    model = create_model("App", __base__=BaseSettings, **{name: (str, "1")})
+    monkeypatch.setenv(name.upper(), url)
+    document = f"{name}: '{in_file}'" if in_file else "{}"
+    assert getattr(Config(model, save("a.yaml", document)).current, name) == url
