@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet
 
-from rpcfw._core.failures.statuses import ERROR_STATUSES
+from rpcfw._core.interface.http_mapping import ERROR_STATUSES
 from rpcfw._protocols.protobuf.descriptors import BUILT_IN
 from rpcfw_codegen.docstrings import docstring
 from rpcfw_codegen.errors import CodegenError

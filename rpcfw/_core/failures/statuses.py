@@ -11,7 +11,6 @@ from rpcfw.errors import Code, RpcError
 
 X = TypeVar("X", bound=BaseException)
 
-ERROR_STATUSES: Final = range(400, 600)
 _CODE_OF: Final = {
     400: Code.INVALID_ARGUMENT,
     401: Code.UNAUTHENTICATED,

@@ -10,6 +10,7 @@ from rpcfw.errors import Code, error_info
 
 PARAMETER: Final = re.compile(r"\{([^\W\d]\w*)(:path)?\}")
 """Matches a parameter in a path template."""
+ERROR_STATUSES: Final = range(400, 600)
 STATUS_OF: Final[Mapping[Code, int]] = {
     Code.CANCELLED: 499,
     Code.UNKNOWN: 500,

@@ -17,7 +17,8 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2
 
 from rpcfw._core.codec import MessageError
-from rpcfw._core.failures.statuses import ERROR_STATUSES, status_error
+from rpcfw._core.failures.statuses import status_error
+from rpcfw._core.interface.http_mapping import ERROR_STATUSES
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
 from rpcfw._protocols.http.errors import EXECUTED, UnsafeToRetry, public_message
