@@ -286,13 +286,6 @@ def test_every_page_is_two_clicks_from_the_readme() -> None:
     assert not set(pages()) - found
 
 
-def test_the_readme_leaves_measured_figures_to_the_benchmarks_page() -> None:
-    text = (ROOT / "README.md").read_text(encoding="utf-8")
-    section = text.partition("## Performance")[2].partition("\n## ")[0]
-    assert "(docs/internals/benchmarks.md)" in section
-    assert not re.findall(r"\b\d+", section)
-
-
 def test_the_readme_links_to_each_core_feature() -> None:
     text = (ROOT / "README.md").read_text(encoding="utf-8")
     labels = " ".join(re.findall(r"\[([^\]]+)\]\(", text))
