@@ -2,13 +2,12 @@
 
 One server can have several addresses, because of host names, proxies and port mappings. The client therefore
 asks both addresses for their instance IDs. It only sends a handshake and a ping, with its own scheme and TLS options.
-Without an answer, only another port of the same host counts as another server.
+Without both answers, the addresses may lead to the same server, so the call runs.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 from collections.abc import Mapping
 from typing import Any
@@ -77,16 +76,16 @@ class PinCheck:
             pinned = dataclasses.replace(Endpoint.parse(address), labels=own.labels)
         except ValueError:
             return False
-        if pinned.scheme != own.scheme:
+        if pinned.scheme != own.scheme or own.is_grpc:  # only native servers report an ID
             return False
-        if not own.is_grpc:  # only native servers report an ID
-            with contextlib.suppress(RpcError, OSError):  # an address does not answer
-                async with asyncio.timeout(_TIMEOUT_S):
-                    peer, instance = await self._identify(pinned)
-                    own_peer, own_instance = await self._identify(own)
-                # The workers of one server have different instance IDs, but share a socket address.
-                return instance != own_instance and peer != own_peer
-        return pinned.host == own.host and pinned.port != own.port
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                peer, instance = await self._identify(pinned)
+                own_peer, own_instance = await self._identify(own)
+        except (RpcError, OSError):  # an address does not answer
+            return False
+        # The workers of one server have different instance IDs, but share a socket address.
+        return instance != own_instance and peer != own_peer
 
     async def _identify(self, endpoint: Endpoint) -> tuple[object, object]:
         """Return the socket address and the instance ID of the server at an endpoint."""

@@ -58,13 +58,12 @@ async def test_a_call_that_is_pinned_to_another_server_runs_nowhere(harness, opt
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "grpc"])
-async def test_another_port_that_reports_no_id_is_another_server(harness, scheme):
+async def test_another_port_that_reports_no_id_may_be_the_inner_port_of_a_mapping(harness, scheme):
     own = await harness.serve(Machine(), protocols=[Grpc(reflection=False)])
     url = f"{scheme}://127.0.0.1:{own.endpoint.port}"
     async with rpcfw.connect(url) as client:
         assert await pin(client.stub(Machine), url.replace("127.0.0.1", "localhost")).reboot()
-        with pytest.raises(RpcError, match="pinned to"):
-            await pin(client.stub(Machine), f"{scheme}://127.0.0.1:{free_port()}").reboot()
+        assert await pin(client.stub(Machine), f"{scheme}://127.0.0.1:{free_port()}").reboot()
 
 
 async def test_the_stub_of_a_replicated_service_is_checked(harness):
