@@ -390,6 +390,12 @@ def test_a_gevent_setup_that_would_hang_is_rejected(port, patches, factory, fix)
 
 @pytest.mark.integration
 @pytest.mark.posix(reason="gevent cannot patch the event loop of Windows")
+def test_a_call_works_if_gevent_has_patched_neither_threads_nor_sockets(port):
+    run(port, "call()", first="from gevent import monkey; monkey.patch_all(thread=False, socket=False)")
+
+
+@pytest.mark.integration
+@pytest.mark.posix(reason="gevent cannot patch the event loop of Windows")
 def test_an_upload_works_with_the_patches_of_grequests(port):
     program = """
         with rpcfw.blocking.connect(URL) as client:

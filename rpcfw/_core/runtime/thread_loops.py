@@ -21,6 +21,14 @@ def new_server_loop() -> asyncio.AbstractEventLoop:
     return loop or new_loop(asyncio.new_event_loop)
 
 
+def new_client_loop() -> asyncio.AbstractEventLoop:
+    """Create the default loop of a blocking client, which is asyncio's unless that cannot run."""
+    # uvloop does not use the `selectors` module, so it works if gevent has patched only that.
+    needs_uvloop = _has_unusable_selector() and not _is_from_gevent(socket.socket)
+    loop = _new_uvloop() if needs_uvloop else None
+    return loop or asyncio.new_event_loop()
+
+
 def new_loop(factory: LoopFactory) -> asyncio.AbstractEventLoop:
     """Create a loop for a background thread. Raises RuntimeError if monkey patching would make it hang."""
     loop: object = factory()
@@ -43,15 +51,16 @@ def _conflict_with_patches(loop: asyncio.AbstractEventLoop) -> str:
             )
         if inspect.isbuiltin(select.select):
             return "gevent or eventlet has patched threading but not select, so rpcfw would hang; patch select too"
-    elif (
-        uses_standard_library
-        and _is_from_gevent(selectors.DefaultSelector)
-        and _is_from_gevent(socket.socket)
-    ):
+    elif uses_standard_library and _has_unusable_selector():
         return (
             "rpcfw's background thread would hang after gevent's patch_all(thread=False); patch threads too"
         )
     return ""
+
+
+def _has_unusable_selector() -> bool:
+    """Return whether the default selector is gevent's, which fails in a real background thread."""
+    return _is_from_gevent(selectors.DefaultSelector) and not threads_are_greenlets()
 
 
 def _is_from_gevent(value: object) -> bool:
