@@ -47,7 +47,8 @@ _QUOTED_ERRORS = ("int_", "float_", "bool_", "finite_", "greater_", "less_", "li
 """The types of pydantic errors that quote the value. They concern fields that do not hold free text."""
 _PLACEHOLDER = re.compile(r"\$\{[A-Z_][A-Z\d_]*(:[^${}]*)?\}")
 _SERVICE_LINK = re.compile(r"(.*_)?port=(tcp|udp|sctp)://.*")  # Kubernetes sets NAME_PORT for each service
-_CLUSTER_URL = re.compile(r"\w+://([\d.]+|\[[\da-f:]+\]):\d+")  # the value of such a link has an IP address
+_CLUSTER_URL = re.compile(r"\w+://(?!127\.|0\.|\[::1?\])([\d.]+|\[[\da-f:]+\]):\d+")
+"""Matches the value of such a link. Its host is an IP address, and neither loopback nor a wildcard."""
 _CREDENTIALS = (
     r"(://[^:/@\s]*:)(?:\S*|[^@/]*)(?=@)",  # SQLAlchemy accepts passwords that are not percent-encoded
     r"(https?://)[^:/@\s]+(?=@)",
