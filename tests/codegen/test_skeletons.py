@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import dataclasses
 import inspect
 from unittest import mock
@@ -374,6 +375,13 @@ def test_autospec_checks_the_arguments_of_local_methods(project):
             method(1)
             with pytest.raises(TypeError):
                 method(1, 2)
+
+
+def test_a_local_method_that_passes_as_a_method_can_be_called_and_copied(project):
+    program = build(project, "skeleton", members="def _own(self, n): return n + 1")
+    member = inspect.getattr_static(program.Common, "_own")
+    assert member(program.Common(), 1) == 2
+    assert copy.copy(member)(program.Common(), 1) == 2
 
 
 def test_local_method_is_not_the_default_of_a_dataclass_field(project):

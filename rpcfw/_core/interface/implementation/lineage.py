@@ -54,7 +54,7 @@ class _LocalInstanceMethod(LocalMethod):
     """A `LocalMethod` for an ordinary `def`.
 
     `mock.create_autospec` only omits `self` from a signature if the class's member is a function or a method. This
-    passes as a method, because class decorators would try to wrap a function.
+    descriptor passes as a method. If it passed as a function, class decorators would read attributes that it lacks.
     """
 
     __class__ = MethodType  # type: ignore[assignment]
@@ -64,6 +64,12 @@ class _LocalInstanceMethod(LocalMethod):
         # `inspect` expects every method to have these two.
         self.__func__ = LocalMethod(skeleton, name)
         self.__self__ = None
+
+    def __call__(self, instance: object, /, *args: Any, **kwargs: Any) -> Any:
+        return self.__get__(instance, type(instance))(*args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._skeleton, self._name)  # the default would use `__class__`
 
 
 def add_local_methods(skeleton: type) -> None:
