@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import itertools
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -97,10 +98,15 @@ def _code_of(text: str, path: Path) -> str:
 
 def _normalized_imports(block: str, path: Path) -> str:
     """Return import statements in sorted order and unwrapped. Those from the file's own package become relative."""
-    folders = path.resolve().parent.parts
+    # The project's folder may have the name of its package, but is not a package itself.
+    below_project = itertools.takewhile(
+        lambda each: not Path.cwd().is_relative_to(each), path.resolve().parents
+    )
+    folders = [each.name for each in below_project][::-1]
     statements: list[str] = []
     for module, names in _IMPORT.findall(block):
         top = module.partition(".")[0]
+        # If the file is inside the imported top-level package, its own package begins at the last such folder.
         start = max((index for index, folder in enumerate(folders) if folder == top), default=len(folders))
         spelled = Place(".".join(folders[start:])).spell(module)
         statements.append(" ".join([spelled, *re.findall(r"[\w.]+", names)]))

@@ -113,6 +113,19 @@ def test_a_module_may_be_named_json(shop: Project) -> None:
     assert "json.py" in shop.generate("shop.json", "stubs")
 
 
+def test_a_project_with_the_name_of_its_package_is_not_that_package(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    project.package("shop/shop")
+    project.module("shop/shop/contract.py", ORDERS)
+    monkeypatch.chdir(project.root / "shop")
+    monkeypatch.syspath_prepend(project.root / "shop")
+    project.write("shop.contract", "shop/stubs")
+    stub = project.root / "shop/stubs/contract.py"
+    stub.write_text(stub.read_text().replace("from shop.contract", "from ..contract"))
+    assert [file.path for file in stale(project.files("shop.contract", "shop/stubs"))] == [stub]
+
+
 @pytest.mark.parametrize("output", ["stubs", "libs/shop/stubs"])
 @pytest.mark.parametrize("is_project", [True, False])
 def test_the_check_ignores_where_the_contract_is_installed(
