@@ -120,11 +120,13 @@ def _is_serialized_json(node: Node) -> bool:
 
 
 def _pickled(arguments: tuple[Any, ...]) -> bytes | None:
-    """Return the pickled arguments, or None if they cannot be pickled."""
+    """Return the pickled arguments, or None if they cannot be pickled and restored."""
     try:
-        return pickle.dumps(arguments)
+        data = pickle.dumps(arguments)
+        pickle.loads(data)
     except Exception:  # a class's own `__reduce__` may raise anything
         return None
+    return data
 
 
 async def start_pool(executors: Executors) -> None:
