@@ -135,7 +135,7 @@ def _usage_message(error: Any) -> str:
             if option in known:
                 return f"{message}; use {option} HOST:PORT"
     if similar := [option for option in error.possibilities or () if _is_similar(typed, option)]:
-        message += f" (Possible options: {', '.join(sorted(similar))})"
+        return f"{message} (Possible options: {', '.join(sorted(similar))})"
     if "--args" in known and typed.startswith("--"):
         name = typed.removeprefix("--").replace("-", "_")
         message += f"; to pass an argument to the method, write {name}=VALUE"

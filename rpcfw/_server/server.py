@@ -479,7 +479,7 @@ class Server:
         after the grace period are cancelled. Cancelling this call closes the server immediately. If you call it more
         than once, all calls wait for the same shutdown. Exceptions from the lifespan propagate.
 
-        In one of the server's own handlers, this only starts the shutdown, which waits for that handler.
+        In the task of one of the server's own handlers, this only starts the shutdown, which waits for that handler.
 
         Args:
             grace_s: the grace period in seconds. Defaults to the server's `grace_s`.

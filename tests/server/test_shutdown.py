@@ -189,9 +189,7 @@ def test_a_client_that_ignores_goaway_is_disconnected_after_its_last_call(reason
 
 
 @pytest.mark.both_loops
-@pytest.mark.parametrize(
-    "middleware", [[], [lambda handler: lambda call: handler(call)]], ids=["plain", "middleware"]
-)
+@pytest.mark.parametrize("middleware", [[], [lambda handler: handler]], ids=["plain", "middleware"])
 @pytest.mark.parametrize("protocol", ["tcp", "grpc", "http"])
 async def test_a_handler_that_drains_its_server_replies(protocol: str, middleware: list[Any]) -> None:
     ending = Ending()

@@ -60,7 +60,7 @@ def next_attempt(
 
 
 def _needs_timeout_advice(call: Call, began: float, error: RpcError) -> bool:
-    """Return whether a call has run into the default timeout, and its error has no advice yet."""
+    """Return whether a call has run into a timeout as long as the default, and its error has no advice yet."""
     # In a handler, the deadline may be inherited, and the error may reach callers who cannot change the timeout.
     if serving() is not None or public_view(error) is not None:
         return False

@@ -87,7 +87,7 @@ async def test_close_gives_up_on_a_server_that_reads_nothing(caplog):
     await client.close()
     assert now() - began == pytest.approx(10)
     assert caplog.messages == [
-        "the latest one-way calls to mem://0 may be lost: it has read nothing for 10 s"
+        "the latest one-way calls to mem://0 may be lost: it has not answered for 10 s"
     ]
     await harness.close()
 

@@ -196,7 +196,7 @@ class ClientSession(Http2Link):
             last_remaining = remaining
             if now >= give_up_at:
                 self.unread -= awaited
-                self._warn_of_loss(len(awaited), f"it has read nothing for {DELIVERY_STALL_S:g} s")
+                self._warn_of_loss(len(awaited), f"it has not answered for {DELIVERY_STALL_S:g} s")
                 return False
             if not unsent and not self._ping_if_silent(0.0):
                 break  # the server's policy allows no ping

@@ -56,7 +56,7 @@ class OneWayDelivery(ClientRequests):
         next_stream = self.next_stream
         is_read = await self.session.is_read_by_peer(DELIVERY_STALL_S)
         if not is_read and not self.session.closed:
-            self._warn_of_loss(f"it has read nothing for {DELIVERY_STALL_S:g} s")
+            self._warn_of_loss(f"it has not answered for {DELIVERY_STALL_S:g} s")
         if self.next_stream == next_stream:
             self._unconfirmed_streams = 0
         return is_read
