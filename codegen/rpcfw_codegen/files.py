@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
-import itertools
 import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal
 
 from rpcfw_codegen.errors import CodegenError
-from rpcfw_codegen.generate import GeneratedFile
+from rpcfw_codegen.generate import GeneratedFile, project_of
 from rpcfw_codegen.names import Place
 from rpcfw_codegen.proto.lock_files import is_lock
 
@@ -99,10 +98,8 @@ def _code_of(text: str, path: Path) -> str:
 def _normalized_imports(block: str, path: Path) -> str:
     """Return import statements in sorted order and unwrapped. Those from the file's own package become relative."""
     # The project's folder may have the name of its package, but is not a package itself.
-    below_project = itertools.takewhile(
-        lambda each: not Path.cwd().is_relative_to(each), path.resolve().parents
-    )
-    folders = [each.name for each in below_project][::-1]
+    project = project_of(path) or Path(path.resolve().anchor)
+    folders = path.resolve().parent.relative_to(project).parts
     statements: list[str] = []
     for module, names in _IMPORT.findall(block):
         top = module.partition(".")[0]

@@ -69,7 +69,7 @@ def generate(
     require_source(target, directory)
     read = source_module(target, directory)
     package = _package_of(read, output)
-    project = _project_of(output)
+    project = project_of(output)
     command = _command(read, output, project or read.root, width)
     place = Place(package, (project, project / "src") if project else (read.root,))
     layout = SourceLayout(width)
@@ -111,7 +111,7 @@ def generate_openapi(
     output = directory / output
     require_source(target, directory)
     read = source_module(target, directory)
-    command = f"{_command(read, output, _project_of(output) or read.root, DEFAULT_WIDTH)} --lang openapi"
+    command = f"{_command(read, output, project_of(output) or read.root, DEFAULT_WIDTH)} --lang openapi"
     with importing_from(read.root):
         document = describe(
             *(each.spec.interface for found in _sources(read, leave_out="").values() for each in found)
@@ -139,7 +139,7 @@ def generate_proto(target: str, output: Path) -> list[GeneratedFile]:
     output = directory / output
     require_source(target, directory)
     read = source_module(target, directory)
-    command = f"{_command(read, output, _project_of(output) or read.root, DEFAULT_WIDTH)} --lang proto"
+    command = f"{_command(read, output, project_of(output) or read.root, DEFAULT_WIDTH)} --lang proto"
     with importing_from(read.root):
         services = [each.spec for found in _sources(read, leave_out="").values() for each in found]
         texts = proto_files(services, output, command)
@@ -174,7 +174,7 @@ def generate_from_proto(
     roots = import_roots(sources, includes)
     if any(path.is_absolute() for path in (*sources, *includes)):
         # The path to a folder outside the project may differ between machines, so modules do not record it.
-        project = _project_of(output) or Path.cwd().resolve()
+        project = project_of(output) or Path.cwd().resolve()
         roots = [root for root in roots if root.is_relative_to(project)]
     folders = source_folders(roots, output)
     texts, warnings = python_modules(*compile_files(sources, includes), folders)
@@ -215,7 +215,7 @@ def _package_of(target: SourceModule, output: Path) -> str:
     return package if inside else ""
 
 
-def _project_of(output: Path) -> Path | None:
+def project_of(output: Path) -> Path | None:
     """Return the nearest parent of the output directory that looks like a project root."""
     return next(
         (p for p in output.resolve().parents if any((p / mark).exists() for mark in _PROJECT_MARKS)), None

@@ -118,7 +118,7 @@ def test_a_project_with_the_name_of_its_package_is_not_that_package(
 ) -> None:
     project.package("shop/shop")
     project.module("shop/shop/contract.py", ORDERS)
-    monkeypatch.chdir(project.root / "shop")
+    project.module("shop/pyproject.toml", "", head="")
     monkeypatch.syspath_prepend(project.root / "shop")
     project.write("shop.contract", "shop/stubs")
     stub = project.root / "shop/stubs/contract.py"

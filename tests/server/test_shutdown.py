@@ -49,6 +49,13 @@ class Ending:
         assert not self.draining.done()
 
 
+def passing(handler: rpcfw.Handler) -> rpcfw.Handler:
+    async def handle(call: rpcfw.Call) -> Any:
+        return await handler(call)
+
+    return handle
+
+
 def assert_ended(server: rpcfw.Server) -> None:
     assert server.running == 0
     assert server.connections == 0
@@ -189,7 +196,7 @@ def test_a_client_that_ignores_goaway_is_disconnected_after_its_last_call(reason
 
 
 @pytest.mark.both_loops
-@pytest.mark.parametrize("middleware", [[], [lambda handler: handler]], ids=["plain", "middleware"])
+@pytest.mark.parametrize("middleware", [[], [passing]], ids=["plain", "middleware"])
 @pytest.mark.parametrize("protocol", ["tcp", "grpc", "http"])
 async def test_a_handler_that_drains_its_server_replies(protocol: str, middleware: list[Any]) -> None:
     ending = Ending()

@@ -234,7 +234,7 @@ def error_info_of(error: BaseException | None) -> error_details_pb2.ErrorInfo:
         # A server can send anything as details, and that must not break the caller's error handling.
         with contextlib.suppress(DecodeError, LookupError, TypeError):
             for detail in details_of(error):
-                if detail.Is(error_details_pb2.ErrorInfo.DESCRIPTOR):
+                if detail.TypeName() == "google.rpc.ErrorInfo":
                     return error_details_pb2.ErrorInfo.FromString(detail.value)
     return error_details_pb2.ErrorInfo()
 
