@@ -75,15 +75,18 @@ def test_make_test_needs_no_servers_and_installs_only_the_test_extra() -> None:
 
 @pytest.mark.parametrize(
     "markers",
-    [*itertools.product(["", "scenarios"], ["", "slow"], ["", "long"], ["", "integration"])],
+    [
+        *itertools.product(["", "scenarios"], ["", "slow"], ["", "long"], ["", "integration"]),
+        ("integration", "peers"),
+    ],
     ids=str,
 )
 def test_every_combination_of_markers_belongs_to_one_target(markers: tuple[str, ...]) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     defaults = project["tool"]["pytest"]["ini_options"]["addopts"]
-    present = {name: name in markers for name in ("scenarios", "slow", "long", "integration")}
+    present = {name: name in markers for name in ("scenarios", "slow", "long", "integration", "peers")}
     selecting = []
-    for target in ("test", "test-slow", "test-long", "test-integration"):
+    for target in ("test", "test-slow", "test-long", "test-integration", "test-peers"):
         arguments = defaults + shlex.split(planned(target)[-1].partition(" pytest ")[2])
         *_, expression = (value for option, value in itertools.pairwise(arguments) if option == "-m")
         if eval(expression, present):
