@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import threading
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
 from rpcfw._protocols.dispatcher.tasks import task_starter
@@ -18,6 +18,9 @@ class ThreadCall(Generic[T]):
 
     `asyncio.run_coroutine_threadsafe` does the same with two chained futures, a condition variable and two more loop
     iterations, which are a large part of the CPU time of a small call. This class ignores the loop's task factory.
+
+    The event loop never waits for a lock of this class. It does for the lock of a `Future`, so a signal handler that
+    makes a call would hang if it had interrupted a method of one.
 
     Args:
         coroutine: The coroutine to run.
@@ -47,6 +50,10 @@ class ThreadCall(Generic[T]):
             raise self._error
         finally:
             self._error = None  # break the cycle: this object -> error -> traceback -> this frame
+
+    def add_done_callback(self, callback: Callable[[object], None]) -> None:
+        """Have the event loop call `callback` with the task, once `result` no longer blocks."""
+        self._loop.call_soon_threadsafe(lambda: self._task.add_done_callback(callback))
 
     def cancel(self) -> bool:
         """Ask the event loop to cancel the coroutine. Return False if it has already ended."""

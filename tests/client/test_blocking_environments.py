@@ -284,7 +284,9 @@ def test_a_thread_can_make_the_first_call_after_the_main_thread_has_ended(port):
 
 @pytest.mark.slow
 @pytest.mark.posix(reason="setitimer")
-@pytest.mark.parametrize("work", ["stub.add(1, 1)", "sum(stub.count(50))"])
+@pytest.mark.parametrize(
+    "work", ["stub.add(1, 1)", "sum(stub.count(50))", "next(stub.count(3))", "stub.total(iter([1]))"]
+)
 def test_a_signal_handler_can_call_a_busy_client(port, work):
     program = f"""
         import signal
