@@ -19,6 +19,7 @@ import pytest
 
 import rpcfw
 import rpcfw.blocking
+from rpcfw._client.thread_calls import ThreadCall
 
 ROOT = Path(__file__).parents[1]
 
@@ -454,6 +455,30 @@ def test_an_interrupt_in_the_callers_generator_ends_the_call(client: rpcfw.Block
     with pytest.raises(KeyboardInterrupt):
         client.stub(Shelf).total(interrupted())
     assert client.stub(Shelf).total([1, 2]) == 3
+
+
+def test_an_interrupted_upload_is_cancelled_only_once(monkeypatch):
+    is_waiting, tasks = threading.Event(), []
+
+    async def hang(call):
+        tasks.append(asyncio.current_task())
+        try:
+            assert [item async for item in call.arguments[0]] == [1]
+            is_waiting.set()
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.Event().wait()  # a second cancellation would abort this cleanup
+
+    def interrupt(_):
+        monkeypatch.undo()
+        is_waiting.wait()
+        raise KeyboardInterrupt
+
+    with rpcfw.blocking.connect("mem://unused", middleware=[lambda _: hang]) as client:
+        monkeypatch.setattr(ThreadCall, "result", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            client.stub(Shelf).total([1])
+        assert tasks[0].cancelling() == 1
 
 
 def test_a_stream_both_ways_may_answer_itself(client: rpcfw.BlockingClient) -> None:

@@ -25,6 +25,7 @@ class ThreadCall(Generic[T]):
     Args:
         coroutine: The coroutine to run.
         loop: The event loop of the other thread.
+        on_end: The event loop calls it with the task, once `result` no longer blocks.
         is_eager: Whether the coroutine may start as soon as its task is created, which saves a loop iteration on
             Python 3.12 and later. Pass False if it must not overtake tasks or cancellations that were scheduled
             earlier.
@@ -33,13 +34,20 @@ class ThreadCall(Generic[T]):
     _task: asyncio.Task[None]
     _result: T
 
-    def __init__(self, coroutine: Awaitable[T], loop: asyncio.AbstractEventLoop, *, is_eager: bool) -> None:
+    def __init__(
+        self,
+        coroutine: Awaitable[T],
+        loop: asyncio.AbstractEventLoop,
+        on_end: Callable[[object], None] | None,
+        *,
+        is_eager: bool,
+    ) -> None:
         self._loop = loop
         self._error: BaseException | None = None
         self._running = threading.Lock()  # held until the coroutine has ended
         self._running.acquire()
         self._has_ended = False
-        loop.call_soon_threadsafe(self._start, coroutine, is_eager)
+        loop.call_soon_threadsafe(self._start, coroutine, on_end, is_eager)
 
     def result(self) -> T:
         """Wait for the coroutine, and return its result or raise its error. Call this method only once."""
@@ -50,10 +58,6 @@ class ThreadCall(Generic[T]):
             raise self._error
         finally:
             self._error = None  # break the cycle: this object -> error -> traceback -> this frame
-
-    def add_done_callback(self, callback: Callable[[object], None]) -> None:
-        """Have the event loop call `callback` with the task, once `result` no longer blocks."""
-        self._loop.call_soon_threadsafe(lambda: self._task.add_done_callback(callback))
 
     def cancel(self) -> bool:
         """Ask the event loop to cancel the coroutine. Return False if it has already ended."""
@@ -67,10 +71,14 @@ class ThreadCall(Generic[T]):
 
     # These methods run on the event loop.
 
-    def _start(self, coroutine: Awaitable[T], is_eager: bool) -> None:
+    def _start(
+        self, coroutine: Awaitable[T], on_end: Callable[[object], None] | None, is_eager: bool
+    ) -> None:
         # A task from `task_starter` enters `_run` even if it is cancelled at once, so the caller never waits forever.
         start_task = task_starter(self._loop, late=not is_eager)
         self._task = start_task(self._run(coroutine), loop=self._loop)
+        if on_end is not None:
+            self._task.add_done_callback(on_end)
 
     def _cancel_task(self) -> None:
         self._task.cancel()
