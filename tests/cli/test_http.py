@@ -121,7 +121,7 @@ def test_the_flag_keeps_the_http_settings_of_the_target(start, folder):
             2,
             "--cors-origin: invalid value 'a.example'; expected",
         ),
-        (CONFIGURED, "--http-listen 8080 --workers 2", 2, "--http-listen: "),
+        (CONFIGURED, "--http-listen nowhere --workers 2", 2, "--http-listen: "),
         (INVALID_ROUTE.format(path="/{number}"), "--http", 1, "Orders/get: invalid route"),
         (INVALID_ROUTE.format(path="orders"), "--http", 1, "invalid path in @rpcfw.http.get('orders')"),
     ],
