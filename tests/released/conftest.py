@@ -16,6 +16,11 @@ REPEATED_MODULES = {
         *("test_archive", "test_billing", "test_idempotency", "test_programs", "test_registries"),
         *("test_replicated", "test_rules", "test_sagas", "test_state", "test_web", "test_wire"),
     },
+    "r2027_01_3": {
+        *("test_archive", "test_billing", "test_copies", "test_idempotency", "test_programs"),
+        *("test_registries", "test_replicated", "test_revisions", "test_rules", "test_sagas"),
+        *("test_state", "test_web", "test_wire"),
+    },
 }
 """For each release, the expensive modules whose scenarios already run with the recordings of its predecessor."""
 NEW_CASES = {
@@ -27,6 +32,10 @@ NEW_CASES = {
         *("detailed_schema", "protobuf_schema", "stored_lock"),
     ),
     "r2027_01_2": ("downstream", "background_calls", "skeleton_guards", "reference_schema"),
+    "r2027_01_3": (
+        *("integer_keys", "sync_upload", "error_info"),
+        *("blocking_discovery", "declared_streams", "kratos_api", "oneway_burst", "propagated_prefix"),
+    ),
 }
 """For each release, parts of the test names in its repeated modules that cover something new."""
 
