@@ -122,7 +122,17 @@ def test_a_subclass_of_a_stub_can_have_other_parameters(project):
 
 
 @pytest.mark.parametrize(
-    "release", ["r2026_12", "r2026_12_2", "r2026_12_3", "r2026_12_4", "r2026_12_5", "r2027_01", "r2027_01_2"]
+    "release",
+    [
+        "r2026_12",
+        "r2026_12_2",
+        "r2026_12_3",
+        "r2026_12_4",
+        "r2026_12_5",
+        "r2027_01",
+        "r2027_01_2",
+        "r2027_01_3",
+    ],
 )
 def test_the_files_of_earlier_releases_are_compared(project, release):
     recorded = REPOSITORY / "tests/released" / release / "programs/bakery"
