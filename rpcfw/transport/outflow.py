@@ -65,6 +65,10 @@ class Outflow:
             size += in_kernel
         return size
 
+    def is_acknowledged(self) -> bool:
+        """Return whether the peer's kernel has received all written bytes, as far as the platform reports that."""
+        return not self.unsent() and (self._socket is None or not _kernel_bytes(self._socket))
+
     def last_read_at(self, now: float) -> float:
         """Return when the peer was last seen to read. Call this periodically while waiting for the peer."""
         # The kernel only accepts more data once much of its buffer is free, which can take a slow reader minutes.

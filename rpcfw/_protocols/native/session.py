@@ -290,6 +290,11 @@ class Session(Receiver, asyncio.BufferedProtocol):
         """Whether earlier writes have not reached the peer, as far as the platform reports that."""
         return self.writer.congested or self._outflow.undelivered() > 0
 
+    @property
+    def is_acknowledged(self) -> bool:
+        """Whether the peer's kernel has received every write, however small, as far as the platform reports that."""
+        return self._outflow.is_acknowledged()
+
     def fail(self, code: Code, reason: str) -> None:
         """Send a GOAWAY frame that describes the peer's protocol violation, and close the connection."""
         if not self.closed:

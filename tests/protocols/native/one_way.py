@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import time
 from typing import Annotated
 
 import msgspec
@@ -35,6 +36,11 @@ class Mail:
 
     async def ping(self) -> None:
         pass
+
+
+def block(seconds):
+    """Stand in for synchronous work."""
+    time.sleep(seconds)  # noqa: TID251  # blocks on purpose
 
 
 def count_lost(caplog):

@@ -121,6 +121,7 @@ class ClientConnection(OneWayDelivery):
 
     def _goaway(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         self.farewell = bytes(body).decode(errors="replace")
+        self._note_goaway()
         self._stop_accepting()
         if not self._pending and not self.session.has_references:
             self.session.close(f"{self.peer} asked this client to disconnect: {self.farewell}")

@@ -17,12 +17,15 @@ logger = get_logger("rpcfw")
 
 _IDLE_S = 5.0
 """After this time without a one-way call, a client counts as idle even if it has not heard from its server."""
+_CROSSING_S = 0.25
+"""A GOAWAY frame that is read this soon after a one-way call may have been sent before that call arrived."""
 
 
 class OneWayDelivery(ClientRequests):
     """The part of a client connection that delays closing for its one-way calls."""
 
     _closing: Closing | None = None
+    _has_crossed_goaway = False  # whether a request may have been on its way when the server sent GOAWAY
 
     @property
     def has_undelivered_calls(self) -> bool:
@@ -85,12 +88,22 @@ class OneWayDelivery(ClientRequests):
         else:
             self.session.abort(reason)
 
+    def _note_goaway(self) -> None:
+        """Record whether a GOAWAY frame has crossed a one-way request. Call this before anything else is sent."""
+        if not self._is_confirmed():
+            # A proxy or a closed TLS server acknowledges data that it discards, so the time counts as well.
+            is_recent = self.session.heard_at - self._one_way_sent_at < _CROSSING_S
+            self._has_crossed_goaway = is_recent or not self.session.is_acknowledged
+
     def _end_delivery(self, reason: str, error: BaseException | None) -> None:
-        """Log the one-way calls that a failure of the connection may have discarded."""
+        """Log the one-way calls that the end of the connection may have discarded."""
         self._cancel_exit_hook()
         self._closing = None  # it refers to this connection
-        # A server that closes without an error has read everything, because unread data causes a reset.
-        if error is not None and not self._is_confirmed():
+        if self._is_confirmed():
+            return
+        # Unread data causes a reset. But the end looks clean if a request arrives after the server has closed.
+        has_crossed = self._has_crossed_goaway if self.farewell else not self.session.is_acknowledged
+        if error is not None or has_crossed:
             self._warn_of_loss(reason)
 
     def _warn_of_loss(self, reason: str) -> None:
