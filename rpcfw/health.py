@@ -102,7 +102,7 @@ class Health:
             if current_call().method.path == WATCH:
                 dispatcher = self._dispatcher
         if dispatcher:
-            dispatcher.running -= 1
+            dispatcher._free_slot()
         try:
             last_sent: Status | None = None
             while True:

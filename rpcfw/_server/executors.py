@@ -14,6 +14,7 @@ from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.dispatcher.backlog import PoolShare
 from rpcfw._server.processes.object_copy import PoolState
 from rpcfw._server.servicers.threads import ServicerPool
 from rpcfw._server.thread_pool import ThreadPool
@@ -48,6 +49,12 @@ async def wait_for_abandoned(work: asyncio.Future[Any]) -> None:
         raise
 
 
+def _default_pool_size() -> int:
+    """Return the number of threads that `ThreadPoolExecutor` uses by default."""
+    cpu_count = getattr(os, "process_cpu_count", os.cpu_count)  # new in Python 3.13
+    return min(_DEFAULT_THREADS, (cpu_count() or 1) + 4)
+
+
 def _loop_unless_simulated() -> asyncio.AbstractEventLoop | None:
     """Return the running loop, or None in a simulation, whose `run_in_executor` uses no threads."""
     loop = asyncio.get_running_loop()
@@ -63,6 +70,9 @@ class Executors:
 
     Attributes:
         snapshots: the state of each service that has methods in the process pool, by key.
+        thread_share: the backlog's use of the thread pool.
+        reserved_share: the backlog's use of the threads from `reserve_thread`.
+        process_share: the backlog's use of the process pool.
     """
 
     def __init__(self, threads: int, processes: int) -> None:
@@ -82,6 +92,9 @@ class Executors:
         self._free_slots = list(range(len(self._deadlines)))
         self._slot_semaphore = asyncio.Semaphore(len(self._free_slots))
         self._submitted: set[asyncio.Future[Any]] = set()
+        self.thread_share = PoolShare(threads or _default_pool_size())
+        self.reserved_share = PoolShare(threads or _DEFAULT_THREADS)
+        self.process_share = PoolShare(self._max_processes)
 
     def add_object(self, served: object) -> int:
         """Register a service instance whose methods run in worker processes, and return the key that identifies it."""

@@ -24,13 +24,14 @@ from rpcfw._core.method_codec import codec_of
 from rpcfw._core.response_changes import replay_guards
 from rpcfw._core.results import context_of
 from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.dispatcher.backlog import PoolShare
 from rpcfw._protocols.native.server.exchange import MethodTable
 from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
 from rpcfw._server.dependencies import dependency_handler, guard_handler
 from rpcfw._server.executors import Executors
 from rpcfw._server.processes.worker_state import check_start_hooks
 from rpcfw._server.provider_plans import ServicerAdapter
-from rpcfw._server.skeleton import handlers_of
+from rpcfw._server.skeleton import handlers_of, pools_of
 from rpcfw.errors import InterfaceError
 from rpcfw.health import HEALTH
 from rpcfw.middleware import ErrorCodes, IdempotencyCache, RateLimit
@@ -93,6 +94,7 @@ def serve_methods(
     by_name: dict[str, ServedMethod] = {}
     codes: dict[CodeType, str] = {}
     services: dict[str, tuple[str, dict[str, MethodEntry]]] = {}
+    pools: dict[str, PoolShare] = {}
     caches = [wrap for wrap in middleware if isinstance(wrap, IdempotencyCache)]
     for implementation, spec in served:
         if spec.name in services:
@@ -100,7 +102,9 @@ def serve_methods(
                 f"the service name {spec.name!r} is used by two implementations; rename one of the services"
             )
         methods: dict[str, MethodEntry] = {}
-        for method, handler in handlers_of(implementation, spec, executors).items():
+        handlers = handlers_of(implementation, spec, executors)
+        pools |= pools_of(implementation, handlers, executors)
+        for method, handler in handlers.items():
             _check_rate_limits(middleware, method)
             own = guarding_replays(middleware, method, guard_handler(implementation, method, executors))
             if spec.name == HEALTH:  # a busy server must still pass its health checks
@@ -132,7 +136,8 @@ def serve_methods(
     _check_idempotency_cache(middleware)
     for cache in caches:
         cache._has_issuers |= has_several_issuers(middleware)
-    return ServedMethods(MethodTable(entries, Hello(limits, services, memory_of(middleware))), by_name, codes)
+    hello = Hello(limits, services, memory_of(middleware))
+    return ServedMethods(MethodTable(entries, hello, pools), by_name, codes)
 
 
 def guarding_replays(

@@ -22,7 +22,8 @@ from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._core.interface.guards import unguarded
 from rpcfw._core.interface.implementation.lineage import add_local_methods
 from rpcfw._core.interface.markers import Guard
-from rpcfw._server.dependencies import dependency_handler
+from rpcfw._protocols.dispatcher.backlog import PoolShare
+from rpcfw._server.dependencies import RESERVES_THREAD, dependency_handler
 from rpcfw._server.executors import Executors
 from rpcfw._server.offload import thread_handler, thread_stream_handler, thread_upload_handler, with_keywords
 from rpcfw._server.processes.process_calls import process_handler
@@ -81,6 +82,24 @@ def handlers_of(implementation: Any, spec: ServiceSpec, executors: Executors) ->
         if isinstance(handler, FunctionType):  # for errors that name the user's function
             handler.__dict__["__wrapped__"] = getattr(implementation, method.attribute, None)
     return handlers
+
+
+def pools_of(
+    implementation: Any, handlers: Mapping[MethodSpec, Handler], executors: Executors
+) -> dict[str, PoolShare]:
+    """Return the pool of each one-way method that needs a thread or a process, by path."""
+    pools: dict[str, PoolShare] = {}
+    for method, handler in handlers.items():
+        if not method.oneway:
+            continue
+        offload = offload_of(method, implementation)
+        if RESERVES_THREAD.is_on(handler):
+            pools[method.path] = executors.reserved_share
+        elif offload == "thread":
+            pools[method.path] = executors.thread_share
+        elif offload == "process":
+            pools[method.path] = executors.process_share
+    return pools
 
 
 def handler_of(implementation: Any, method: MethodSpec, executors: Executors) -> Handler:

@@ -273,7 +273,8 @@ def _check_options(declared: Declaration, kind: CallKind, result: Any) -> None:
         if not is_number or not 0 < timeout_s <= MAX_TIMEOUT_S:
             raise declared.fault(
                 f"timeout_s must be a positive number of at most {MAX_TIMEOUT_S} seconds, got {timeout_s!r}; omit "
-                "it to use the client's default timeout"
+                "it to use the client's default timeout, or remove the timeout in the caller with "
+                "stub.with_options(timeout_s=math.inf)"
             )
     subscription = declared.options.subscription
     if subscription is not None and not isinstance(subscription, bool):

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import math
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 
@@ -25,9 +26,50 @@ _BUDGET_DIVISOR = 4
 _OVERHEAD_BYTES = 512
 """The memory that a waiting request needs in addition to its body."""
 _RESERVE_DIVISOR = 10
-"""Waiting requests leave a tenth of `max_running` for other calls."""
+"""Waiting requests leave up to a tenth of `max_running` for other calls."""
 _STARTS_PER_ITERATION = 64
 """Handlers can run as soon as they start, so the loop must get to read in between."""
+_QUICK_S = 0.01
+_QUICK_STREAK = 100
+"""A pool is fast once this many calls in a row have each ended within `_QUICK_S` of the previous one."""
+_FAST_POOL_CALLS = 8
+"""A fast pool may take this many calls. Waking a single worker for each short call would triple the CPU time."""
+
+
+class PoolShare:
+    """The backlog's use of a pool of threads or processes: one call for each worker, or a few more in a fast pool.
+
+    Further calls would use up their timeouts in the pool's own queue, and delay the ordinary calls behind them.
+    """
+
+    __slots__ = ("_calls", "_ended_at", "_quick_ends", "_workers")
+
+    def __init__(self, workers: int) -> None:
+        self._workers = workers
+        self._calls = self._quick_ends = 0
+        self._ended_at = -math.inf
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the next request for this pool must stay in the backlog."""
+        is_fast = self._quick_ends >= _QUICK_STREAK
+        return self._calls >= (max(self._workers, _FAST_POOL_CALLS) if is_fast else self._workers)
+
+    def add(self, now: float) -> None:
+        """Count a call that has started."""
+        self._calls += 1
+        self._check_pace(now)
+
+    def remove(self, now: float) -> None:
+        """Stop counting a call that has ended."""
+        self._calls -= 1
+        self._quick_ends += 1
+        self._check_pace(now)
+        self._ended_at = now
+
+    def _check_pace(self, now: float) -> None:
+        if now - self._ended_at > _QUICK_S:
+            self._quick_ends = 0
 
 
 class WaitingRequest(msgspec.Struct):
@@ -37,12 +79,14 @@ class WaitingRequest(msgspec.Struct):
         path: The method that was called.
         size: The size of the request's body.
         start: Starts or rejects the call. Returns its context if its handler is still running.
+        pool: The pool that runs the method, or None for the event loop.
         followers: Called once the request has left the backlog.
     """
 
     path: str
     size: int
     start: Callable[[], ServerContext | None]
+    pool: PoolShare | None
     followers: list[Callable[[], None]] | None = None
 
 
@@ -60,6 +104,10 @@ class BacklogOwner(Protocol):
         """Notify the connection that none of its requests are waiting."""
 
 
+_Turns = OrderedDict[BacklogOwner, None]
+"""Connections in the order in which they may start their next request."""
+
+
 class Backlog:
     """The waiting requests of all connections of a server. The connections take turns.
 
@@ -69,18 +117,19 @@ class Backlog:
 
     Attributes:
         progress: Notified when a request has left the backlog.
+        running: The pool, if any, of each running call that counts as the backlog's. The key is the `id()` of the
+            call's context. Pass that context to `remove_running` when the call ends.
     """
 
     def __init__(self, counts: Counts, budget: Budget) -> None:
         self.progress = Notifier()
+        self.running: dict[int, PoolShare | None] = {}
         self._counts = counts
         self._budget = budget
         self._used_bytes = 0
         self._queues: dict[BacklogOwner, deque[WaitingRequest]] = {}
-        self._ready: OrderedDict[BacklogOwner, None] = (
-            OrderedDict()
-        )  # those that only need a slot of the server
-        self._latest: ServerContext | None = None  # the call that was started last
+        self._ready = _Turns()  # the connections that only need a slot of the server
+        self._blocked: dict[PoolShare, _Turns] = {}  # the connections that have found a pool full
         self._next_turn: asyncio.Handle | None = None
         self._context = contextvars.Context()
 
@@ -115,6 +164,27 @@ class Backlog:
         self._ready[owner] = None
         self.schedule()
 
+    def add_running(self, work: object, pool: PoolShare | None) -> None:
+        """Count a running call as the backlog's, unless it already is."""
+        if id(work) not in self.running:
+            self.running[id(work)] = pool
+            if pool is not None:
+                pool.add(asyncio.get_running_loop().time())
+
+    def remove_running(self, work: object) -> None:
+        """Stop counting a call that has ended. Calls that were never counted are ignored."""
+        pool = self.running.pop(id(work), None)
+        if pool is not None:
+            pool.remove(asyncio.get_running_loop().time())
+            if self._blocked.get(pool):
+                self.schedule()
+
+    def keep_running(self, context: ServerContext, work: asyncio.Future[Any]) -> None:
+        """Keep counting a cancelled call until its work in a pool has ended."""
+        if id(context) in self.running:
+            self.add_running(work, self.running[id(context)])
+            work.add_done_callback(self.remove_running)
+
     def schedule(self) -> None:
         """Start as many requests as the limits allow, in the next loop iteration."""
         if self._next_turn is None:
@@ -123,6 +193,7 @@ class Backlog:
     def close(self) -> None:
         """Reject all waiting requests."""
         error = RpcError(Code.UNAVAILABLE, "it was still waiting at shutdown", executed=False)
+        self._blocked.clear()
         for owner, queue in list(self._queues.items()):
             while queue:
                 request = self._pop(queue)
@@ -132,24 +203,41 @@ class Backlog:
     def _take_turn(self) -> None:
         self._next_turn = None
         for _ in range(_STARTS_PER_ITERATION):
-            if not self._ready or not self._has_slot():
+            turns = self._next_turns()
+            if not turns or not self._has_slot():
                 break
-            owner, _ = self._ready.popitem(last=False)
-            if owner.has_one_way_slot():
-                self._ready[owner] = None
-                request = self._pop(self._queues[owner])
-                self._latest = request.start()
-                self._after(owner, request)
+            owner, _ = turns.popitem(last=False)
+            self._start_next(owner)
         else:
             self.schedule()
-        self._counts.wants_slots = bool(self._ready)
+        self._counts.wants_slots = bool(self._next_turns())
+
+    def _next_turns(self) -> _Turns:
+        """Return the connections that may start a request. Those that have waited for a worker come first."""
+        # `wake` can add a blocked connection to `_ready`. With this order, it leaves `_blocked` before it starts.
+        for pool, turns in self._blocked.items():
+            if turns and not pool.is_full:
+                return turns
+        return self._ready
 
     def _has_slot(self) -> bool:
-        running, limit = self._counts.running, self._counts.max_running
-        if running < limit - max(1, limit // _RESERVE_DIVISOR):
-            return True
-        # Ordinary calls could occupy all other slots forever, so requests may use the reserve one after another.
-        return running < limit and (self._latest is None or self._latest.ended)
+        limit = self._counts.max_running
+        # Long polls can hold the other slots forever, so the backlog never leaves more slots free than it uses itself.
+        reserve = min(max(1, limit // _RESERVE_DIVISOR), len(self.running))
+        return limit - self._counts.running > reserve
+
+    def _start_next(self, owner: BacklogOwner) -> None:
+        """Start a connection's next request, unless its pool or the connection itself is full."""
+        queue = self._queues[owner]
+        pool = queue[0].pool
+        if pool is not None and pool.is_full:
+            self._blocked.setdefault(pool, _Turns())[owner] = None
+        elif owner.has_one_way_slot():
+            self._ready[owner] = None
+            request = self._pop(queue)
+            if (context := request.start()) is not None:
+                self.add_running(context, pool)
+            self._after(owner, request)
 
     def _pop(self, queue: deque[WaitingRequest]) -> WaitingRequest:
         request = queue.popleft()
@@ -166,6 +254,4 @@ class Backlog:
         if not self._queues[owner]:
             del self._queues[owner]
             self._ready.pop(owner, None)
-            if not self._queues:
-                self._latest = None
             owner.on_backlog_end()

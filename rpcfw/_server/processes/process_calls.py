@@ -208,13 +208,10 @@ def _count_as_running(call: Call, work: asyncio.Future[Any]) -> None:
     if (context := context_of(call)) is None:
         return
     _, dispatcher = context.locate()
-
-    def release(_: object) -> None:
-        dispatcher.running -= 1
-
     if dispatcher is not None:
         dispatcher.running += 1
-        work.add_done_callback(release)
+        dispatcher.backlog.keep_running(context, work)
+        work.add_done_callback(lambda _: dispatcher._free_slot())
 
 
 class _CallTarget(NamedTuple):

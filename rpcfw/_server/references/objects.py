@@ -15,7 +15,7 @@ import inspect
 import itertools
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from rpcfw._core.call import Call, Handler, Middleware
@@ -41,6 +41,7 @@ from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.stub import Stub
 from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.dispatcher.backlog import PoolShare
 from rpcfw._protocols.native.server.exchange import MethodTable
 from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
 from rpcfw._server.dependencies import guard_handler
@@ -49,7 +50,7 @@ from rpcfw._server.offload import with_keywords
 from rpcfw._server.references.cleanup import Cleanup
 from rpcfw._server.references.proxies import forward_loss
 from rpcfw._server.served_methods import guarding_replays, memory_of
-from rpcfw._server.skeleton import handler_of, handlers_of
+from rpcfw._server.skeleton import handler_of, handlers_of, pools_of
 from rpcfw.errors import Code, InterfaceError, ReferenceLost, RpcError
 
 logger = get_logger("rpcfw")
@@ -139,7 +140,7 @@ class ExportedObjects:
         self._is_client = is_client
         self._middleware, self._executors, self._limits = middleware, executors, limits
         self._objects: dict[int, Exported] = {}
-        self._kinds: dict[tuple[type, tuple[ServiceSpec, ...]], ObjectKind] = {}
+        self._kinds: dict[Hashable, ObjectKind] = {}
         self._kinds_by_class = weakref.WeakKeyDictionary[type, dict[type, ObjectKind]]()
         self._delayed: dict[object, tuple[asyncio.TimerHandle, Sequence[Exported]]] = {}
         self._keys = itertools.count(1)
@@ -321,7 +322,15 @@ class ExportedObjects:
     def _kind_of(self, target: Any, interface: type) -> ObjectKind:
         """Check an object against an interface, and return its kind. Classes without their own rules share one."""
         specs = tuple(self._implemented(spec, target) for spec in specs_of(interface))
-        return self._kinds.get((interface, specs)) or self._new_kind(interface, specs)
+        pools: dict[str, PoolShare] = {}
+        if not isinstance(target, Stub):
+            for spec in specs:
+                handlers = handlers_of(target, spec, self._executors)  # raises if a method is missing
+                pools |= pools_of(target, handlers, self._executors)
+        key = interface, specs, tuple(pools.items())
+        if key not in self._kinds:
+            self._kinds[key] = self._new_kind(interface, specs, pools)
+        return self._kinds[key]
 
     def _implemented(self, spec: ServiceSpec, target: Any) -> ServiceSpec:
         if isinstance(target, Stub):  # its calls are forwarded
@@ -335,10 +344,11 @@ class ExportedObjects:
                 raise InterfaceError(
                     f"{method.path} runs in another process, so it cannot be called on a reference"
                 )
-        handlers_of(target, spec, self._executors)  # raises if a method is missing
         return spec
 
-    def _new_kind(self, interface: type, specs: tuple[ServiceSpec, ...]) -> ObjectKind:
+    def _new_kind(
+        self, interface: type, specs: tuple[ServiceSpec, ...], pools: dict[str, PoolShare]
+    ) -> ObjectKind:
         check_handled((method for spec in specs for method in spec.methods.values()), self._middleware)
         kind = ObjectKind(len(self._kinds) + 1, interface)
         call = functools.partial(self._call, kind)
@@ -358,8 +368,8 @@ class ExportedObjects:
                 middleware = (self._keep_during, *self._middleware) if method.oneway else self._middleware
                 own = guarding_replays(middleware, method, functools.partial(call, is_replay=True))
                 entries.append(ServedMethod(codec_of(method), handler, own))
-        kind.methods = MethodTable(entries, Hello(self._limits, services, memory_of(self._middleware)))
-        self._kinds[interface, specs] = kind
+        hello = Hello(self._limits, services, memory_of(self._middleware))
+        kind.methods = MethodTable(entries, hello, pools)
         return kind
 
     async def _call(self, kind: ObjectKind, call: Call, *, is_replay: bool = False) -> Any:

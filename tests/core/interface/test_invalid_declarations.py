@@ -191,7 +191,8 @@ MISTAKES = {
             async def fetch(self) -> None: ...
         """,
         "Shop.fetch: timeout_s must be a positive number of at most 42949 seconds, got 0; "
-        "omit it to use the client's default timeout",
+        "omit it to use the client's default timeout, or remove the timeout in the caller with "
+        "stub.with_options(timeout_s=math.inf)",
     ),
     "a timeout of more than the wire can carry": (
         """
@@ -201,7 +202,8 @@ MISTAKES = {
             async def fetch(self) -> None: ...
         """,
         "Shop.fetch: timeout_s must be a positive number of at most 42949 seconds, got 50000; "
-        "omit it to use the client's default timeout",
+        "omit it to use the client's default timeout, or remove the timeout in the caller with "
+        "stub.with_options(timeout_s=math.inf)",
     ),
     "a timeout that is text": (
         """
@@ -211,7 +213,8 @@ MISTAKES = {
             async def fetch(self) -> None: ...
         """,
         "Shop.fetch: timeout_s must be a positive number of at most 42949 seconds, got '1'; "
-        "omit it to use the client's default timeout",
+        "omit it to use the client's default timeout, or remove the timeout in the caller with "
+        "stub.with_options(timeout_s=math.inf)",
     ),
     "raises without a list": (
         """

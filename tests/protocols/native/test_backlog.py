@@ -63,6 +63,7 @@ async def test_the_wait_does_not_shorten_the_timeout(limit, caplog):
         assert sorted(mail.finished) == [*range(20)]
     assert caplog.messages == [
         "a one-way call of tests.one_way.Mail/send failed with DEADLINE_EXCEEDED: it was cancelled at its timeout"
+        "; to give it more time, increase timeout_s"
     ]
 
 
@@ -106,6 +107,21 @@ async def test_requests_progress_while_ordinary_calls_fill_all_but_the_reserve()
         assert len(mail.finished) == 5
         mail.may_end.set()
         await calls
+
+
+@pytest.mark.parametrize(("polls", "at_once"), [(0, 90), (50, 40), (80, 10), (90, 5), (98, 1), (99, 1)])
+@virtual_time
+async def test_the_backlog_leaves_as_many_slots_as_it_uses_up_to_a_tenth(polls, at_once):
+    async with mailing(limits(max_running=100), timeout_s=None) as (mail, stub, server, _):
+        calls = asyncio.gather(*(stub.wait() for _ in range(polls)))
+        await asyncio.sleep(1)
+        for number in range(500):
+            await stub.send(number, 1)
+        await asyncio.sleep(2.5)
+        assert len(mail.started) - len(mail.finished) == at_once
+        mail.may_end.set()
+        await calls
+        await server.drain(100)
 
 
 @virtual_time
@@ -193,6 +209,8 @@ async def send_bursts(rng, client, numbers, sent):
             sent.append(number)
             if rng.random() < 0.05:
                 await asyncio.sleep(rng.choice([0, 0.3, 2]))
+            if rng.random() < 0.05:
+                asyncio.get_running_loop().jump(rng.choice([0.002, 0.3]))  # blocks the loop
             if rng.random() < 0.05:
                 with contextlib.suppress(RpcError):
                     await stub.ping()

@@ -1,0 +1,248 @@
+"""One-way requests for a thread or a process stay in the backlog until a worker is free."""
+
+import asyncio
+import contextlib
+import pathlib
+import threading
+
+import pytest
+
+import rpcfw
+from rpcfw import ConnectionLimits, RpcError, blocking
+from rpcfw._protocols.dispatcher.backlog import PoolShare
+from tests.protocols.native.one_way import block, count_lost
+from tests.seed import seeded_rng
+from tests.support.harness import Harness, limits, until
+
+POOLS = ["thread", "reserved", "process"]
+
+
+def session():
+    yield
+
+
+def user(_: None = rpcfw.Depends(session)) -> None:
+    pass
+
+
+def note(path, number, wait_s):
+    with open(path, "a") as file:
+        file.write(f"{number}\n")
+    block(wait_s)
+
+
+def noted(path):
+    return [int(line) for line in pathlib.Path(path).read_text().split()]
+
+
+@rpcfw.service("tests.one_way.Work")
+class Work:
+    """Each pool has a one-way method that notes its start in a file, and an ordinary one that counts those notes."""
+
+    @rpcfw.method(oneway=True)
+    def thread(self, path: str, number: int, wait_s: float) -> None:
+        note(path, number, wait_s)
+
+    @rpcfw.method(oneway=True)
+    def reserved(self, path: str, number: int, wait_s: float, _: None = rpcfw.Depends(user)) -> None:
+        note(path, number, wait_s)
+
+    @rpcfw.method(oneway=True, offload="process")
+    def process(self, path: str, number: int, wait_s: float) -> None:
+        note(path, number, wait_s)
+
+    def count_thread(self, path: str) -> int:
+        return len(noted(path))
+
+    def count_reserved(self, path: str, _: None = rpcfw.Depends(user)) -> int:
+        return len(noted(path))
+
+    @rpcfw.method(offload="process")
+    def count_process(self, path: str) -> int:
+        return len(noted(path))
+
+
+def counting_overtakers(counts):
+    """Return middleware that records how many one-way calls start while an ordinary call waits for a worker."""
+
+    def middleware(handler):
+        async def handle(call):
+            if not call.method.name.startswith("count_"):
+                return await handler(call)
+            before = len(noted(call.argument("path")))
+            after = await handler(call)
+            counts.append(after - before)
+            return after
+
+        return handle
+
+    return middleware
+
+
+async def send_while_blocking(rng, server, pool, path, first_calls):
+    """Send a burst, make ordinary calls, and keep sending during a shutdown. Return the calls that were awaited."""
+    burst = first_calls + 60
+    async with rpcfw.connect(server.endpoint, timeout_s=None, retry=None) as client:
+        stub = client.stub(Work)
+        send, count = getattr(stub, pool), getattr(stub, f"count_{pool}")
+        for number in range(burst):
+            await send(path, number, rng.choice([0, 0.002, 0.005]))
+            if number > first_calls and rng.random() < 0.1:
+                block(0.002)
+        while len(noted(path)) <= first_calls:  # these have not waited, so no limit applies to them
+            await asyncio.sleep(0.005)
+        for _ in range(3):
+            await count(path)
+        stopping = threading.Thread(target=server.drain, args=(60,))
+        stopping.start()
+        sent = burst
+        with contextlib.suppress(RpcError):  # the client has noticed the shutdown
+            while sent < 10_000:
+                block(rng.choice([0, 0.002, 0.03]))
+                await send(path, sent, 0)
+                sent += 1
+    await asyncio.to_thread(stopping.join)
+    return [*range(sent)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", POOLS)
+@pytest.mark.parametrize("seed", range(5))
+def test_each_awaited_call_runs_in_order_and_few_delay_an_ordinary_call(seed, pool, tmp_path, caplog):
+    rng, overtakers, path = seeded_rng(), [], tmp_path / "notes"
+    path.touch()
+    max_streams = rng.choice([20, 40])
+    limit = limits(threads=1, processes=1, connection=ConnectionLimits(max_streams=max_streams))
+    with blocking.serve(Work(), limits=limit, middleware=[counting_overtakers(overtakers)]) as server:
+        sent = asyncio.run(send_while_blocking(rng, server, pool, str(path), max_streams))
+    assert len(sent) < 10_000
+    assert noted(path) == sent
+    assert len(overtakers) == 3
+    assert max(overtakers) <= 8
+    assert "one-way" not in caplog.text
+
+
+@rpcfw.service("tests.one_way.Gate")
+class Gate:
+    """Each sync call waits for one permit."""
+
+    def __init__(self):
+        self.permits = threading.Semaphore(0)
+        self.finished = []
+
+    @rpcfw.method(oneway=True)
+    def enter(self, number: int) -> None:
+        assert self.permits.acquire(timeout=60)
+        self.finished.append(number)
+
+    @rpcfw.method(oneway=True)
+    async def greet(self, number: int) -> None:
+        self.finished.append(number)
+
+    async def ping(self) -> None:
+        pass
+
+
+@rpcfw.service("tests.one_way.Gatekeeper")
+class Gatekeeper:
+    def __init__(self, gate):
+        self._gate = gate
+
+    async def open(self) -> rpcfw.Ref[Gate]:
+        return self._gate
+
+
+@contextlib.asynccontextmanager
+async def gated(**changes):
+    harness, gate = Harness("mem"), Gate()
+    limit = limits(threads=2, connection=ConnectionLimits(max_streams=10), **changes)
+    server = await harness.serve(gate, Gatekeeper(gate), limits=limit)
+    try:
+        yield gate, server._dispatcher, lambda: harness.connect(server, timeout_s=None)
+    finally:
+        gate.permits.release(1000)
+        await until(lambda: not server.running and not server._dispatcher.backlog)
+        await harness.close()
+
+
+@pytest.mark.parametrize("target", ["service", "reference"])
+async def test_waiting_requests_start_only_when_a_thread_is_free(target):
+    async with gated() as (gate, dispatcher, connect):
+        client = connect()
+        stub = client.stub(Gate) if target == "service" else await client.stub(Gatekeeper).open()
+        for number in range(30):
+            await stub.enter(number)
+        await stub.ping()
+        running = []
+        for finished in range(1, 21):
+            served = dispatcher.served
+            gate.permits.release()
+            await until(lambda served=served: dispatcher.served > served)
+            await stub.ping()  # the backlog has taken its turn by now
+            assert len(gate.finished) == finished
+            running.append(dispatcher.running)
+        assert running == [9, 8, 7, 6, 5, 4, 3, *[2] * 13]
+
+
+async def test_a_full_pool_does_not_delay_the_async_requests_of_another_connection():
+    async with gated(max_running=10) as (gate, dispatcher, connect):
+        first, second = connect().stub(Gate), connect().stub(Gate)
+        await second.ping()
+        for number in range(30):
+            await first.enter(number)
+        await until(lambda: dispatcher.running == 10)
+        for number in range(100, 120):
+            await second.greet(number)
+        gate.permits.release(3)
+        await until(lambda: len(gate.finished) == 23)
+        assert [number for number in gate.finished if number >= 100] == [*range(100, 120)]
+
+
+@pytest.mark.slow
+async def test_a_process_call_that_outlasts_its_timeout_keeps_its_worker(tmp_path, caplog):
+    harness, path = Harness("mem"), tmp_path / "notes"
+    path.touch()
+    server = await harness.serve(Work(), limits=limits(processes=1, max_running=1))
+    stub = harness.connect(server, timeout_s=None).stub(Work)
+    await stub.count_process(str(path))  # starts the process
+    await stub.with_options(timeout_s=0.2).process(str(path), 0, 1)
+    await stub.process(str(path), 1, 0)
+    await until(lambda: 1 in noted(path))
+    await harness.settle()
+    await harness.close()
+    assert count_lost(caplog) == 1
+
+
+async def test_a_cancelled_call_counts_until_its_work_has_ended():
+    async with gated() as (_, dispatcher, _):
+        backlog, pool, context = dispatcher.backlog, PoolShare(1), object()
+        work = asyncio.get_running_loop().create_future()
+        backlog.add_running(context, pool)
+        backlog.keep_running(context, work)
+        backlog.remove_running(context)
+        assert pool.is_full
+        work.set_result(None)
+        await until(lambda: not pool.is_full)
+        assert not backlog.running
+
+
+@pytest.mark.parametrize(
+    ("workers", "durations_s", "calls"),
+    [
+        (1, [0.001] * 50, 1),
+        (1, [0.001] * 200, 8),
+        (20, [0.001] * 200, 20),
+        (1, [0.02] * 200, 1),
+        (1, [*[0.001] * 200, 1, 0.001], 1),
+    ],
+)
+def test_only_a_fast_pool_takes_more_calls_than_it_has_workers(workers, durations_s, calls):
+    pool, now = PoolShare(workers), 0
+    for duration_s in durations_s:
+        pool.add(now)
+        now += duration_s
+        pool.remove(now)
+    for _ in range(calls):
+        assert not pool.is_full
+        pool.add(now)
+    assert pool.is_full
