@@ -78,6 +78,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         is_tunnel: whether this session runs inside another one, and carries its calls on references.
         has_calls: returns whether a client has calls in progress, apart from those on references.
         confirmed_at: the peer has answered a ping that was sent at this time.
+        has_crossed_close: whether the peer has closed its end before it had received all writes.
         delay_closing: called by `close` with its reason. If it returns True, the owner closes the session later.
     """
 
@@ -109,6 +110,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         "context",
         "delay_closing",
         "has_calls",
+        "has_crossed_close",
         "is_tunnel",
         "link",
         "load",
@@ -193,6 +195,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._codecs: LinkedCodecs | None = None
         self.is_tunnel = False
         self.allows_compression = False
+        self.has_crossed_close = False
         self.closed = False
 
     def handle(self, handlers: Sequence[OnFrame]) -> None:
@@ -421,6 +424,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self.link.pause_reading()
 
     def eof_received(self) -> bool:
+        self.has_crossed_close = not self.is_acknowledged
         # False makes asyncio close the transport. The protocol does not use half-closed connections.
         return False
 

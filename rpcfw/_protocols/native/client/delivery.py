@@ -7,6 +7,7 @@ server handles frames in order, so its answer to a ping confirms all earlier req
 from __future__ import annotations
 
 import asyncio
+import math
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.connection import DELIVERY_STALL_S, Closing, PooledConnection
@@ -25,7 +26,7 @@ class OneWayDelivery(ClientRequests):
     """The part of a client connection that delays closing for its one-way calls."""
 
     _closing: Closing | None = None
-    _has_crossed_goaway = False  # whether a request may have been on its way when the server sent GOAWAY
+    _crossed_at = -math.inf  # when a GOAWAY frame was read while a request may have been on its way
 
     @property
     def has_undelivered_calls(self) -> bool:
@@ -89,11 +90,15 @@ class OneWayDelivery(ClientRequests):
             self.session.abort(reason)
 
     def _note_goaway(self) -> None:
-        """Record whether a GOAWAY frame has crossed a one-way request. Call this before anything else is sent."""
-        if not self._is_confirmed():
-            # A proxy or a closed TLS server acknowledges data that it discards, so the time counts as well.
-            is_recent = self.session.heard_at - self._one_way_sent_at < _CROSSING_S
-            self._has_crossed_goaway = is_recent or not self.session.is_acknowledged
+        """Ask for a confirmation if a GOAWAY frame may have crossed a one-way request."""
+        if self._is_confirmed():
+            return
+        session = self.session
+        # A proxy or a closed TLS server acknowledges data that it discards, so the time counts as well.
+        is_recent = session.heard_at - self._one_way_sent_at < _CROSSING_S
+        if is_recent or not session.is_acknowledged:
+            self._crossed_at = session.heard_at
+            session.beat()
 
     def _end_delivery(self, reason: str, error: BaseException | None) -> None:
         """Log the one-way calls that the end of the connection may have discarded."""
@@ -102,7 +107,10 @@ class OneWayDelivery(ClientRequests):
         if self._is_confirmed():
             return
         # Unread data causes a reset. But the end looks clean if a request arrives after the server has closed.
-        has_crossed = self._has_crossed_goaway if self.farewell else not self.session.is_acknowledged
+        if self.farewell:  # only pings have followed it, and those may cross the end
+            has_crossed = self.session.confirmed_at < self._crossed_at
+        else:
+            has_crossed = self.session.has_crossed_close
         if error is not None or has_crossed:
             self._warn_of_loss(reason)
 
