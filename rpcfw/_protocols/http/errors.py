@@ -143,7 +143,7 @@ def send_error(exchange: Exchange, error: RpcError) -> None:
     exchange.respond(*exchange.format_error(error_response(error), error))
 
 
-def fail_request(exchange: Exchange, error: HttpError) -> None:
+def fail_request(exchange: Exchange, error: RpcError) -> None:
     """Cancel the call of a request whose body cannot be read, and send an error unless the response has started."""
     listener, exchange.listener = exchange.listener, None
     if exchange.started:

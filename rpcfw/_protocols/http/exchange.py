@@ -223,10 +223,12 @@ class HeaderDecoder:
 
     Attributes:
         memo: The `Exchange.memo` for the headers that were decoded last.
+        size: The total length of their names and values.
     """
 
     def __init__(self) -> None:
         self.memo: dict[Any, Any] = {}
+        self.size = 0
         self._raw: Sequence[tuple[bytes, bytes]] | None = None
         self._names: list[str] = []
         self._headers: dict[str, str] = {}
@@ -245,6 +247,7 @@ class HeaderDecoder:
                 return self._decode_all(raw)
             if not self._replace(name, header_text(new[1]).rstrip(" \t")):
                 return self._decode_all(raw)
+            self.size += len(new[1]) - len(old[1])
             if name not in _NOT_IN_MEMO:
                 self.memo = {}
         self._raw = raw
@@ -255,6 +258,8 @@ class HeaderDecoder:
         self.memo = {}
         self._raw = None
         self._headers = {}
+        lengths = [*map(len, itertools.chain(*raw))]
+        self.size = sum(lengths)
         headers = dict(itertools.starmap(decode_header, raw))
         names = list(headers)
         has_repeats = len(names) < len(raw)
@@ -264,7 +269,7 @@ class HeaderDecoder:
         self._normalize(headers)
         if has_repeats or len(raw) > _MAX_CACHED_HEADERS:
             return headers
-        if max(map(len, itertools.chain(*raw)), default=0) <= _MAX_CACHED_HEADER_BYTES:
+        if max(lengths, default=0) <= _MAX_CACHED_HEADER_BYTES:
             self._raw = raw
             self._names = names
             self._headers = headers.copy()

@@ -88,7 +88,9 @@ class RequestReader(Generic[T]):
             except httptools.HttpParserError as error:
                 raise HttpError(400, f"invalid HTTP request: {error}") from None
         # httptools buffers a header, trailer or chunk extension without calling back until it is complete.
-        if self._pending_bytes > self._max_header_bytes + MAX_TARGET_BYTES:
+        # Short headers take twenty times their size in memory, so their number is limited while they arrive too.
+        is_too_long = self._pending_bytes > self._max_header_bytes + MAX_TARGET_BYTES
+        if is_too_long or len(self._raw_headers) > MAX_HEADERS:
             self._check_target()
             raise self._headers_too_large()
         if self.exchange is not None or self._target:

@@ -1,6 +1,7 @@
-"""Small HTTP/2 requests count toward the memory budget until they are complete."""
+"""Large headers and small unfinished bodies of HTTP/2 requests count toward the memory budget."""
 
 import asyncio
+import tracemalloc
 
 import pytest
 
@@ -65,3 +66,62 @@ async def test_a_small_request_stops_counting_when_it_is_complete():
         assert (await peer.response(1)).code == "OK"
         assert setup.server._resources.budget.used == 0
         assert await setup.connect().echo(bytes(90_000)) == bytes(90_000)  # it is not counted twice
+
+
+HEADERS = {
+    "many": {f"k{number}": "ab" for number in range(150)},
+    "large": {"k": "a" * 15_000},
+    "large enough to cache": {f"k{number}": "a" * 1800 for number in range(8)},
+}
+
+
+@pytest.mark.parametrize("kind", HEADERS)
+@virtual_time
+async def test_headers_count_toward_the_budget_until_their_stream_closes(kind):
+    async with served(max_memory_bytes=140_000) as setup:
+        budget, peer = setup.server._resources.budget, await setup.peer()
+        streams = [peer.start(PATH, b"", {**GRPC, **HEADERS[kind]}, end=False) for _ in range(10)]
+        assert (await peer.response(streams[-1])).code == "RESOURCE_EXHAUSTED"
+        assert [each.ended.is_set() for each in peer.streams.values()] == [False] * 3 + [True] * 7
+        (connection,) = setup.server._host.connections._open
+        assert max(len(connection.streams[stream].raw_headers) for stream in streams[3:]) == 3
+        for stream in streams[:3]:
+            peer.engine.send_data(stream, request("echo", b"a")[1], end_stream=True)
+            assert (await peer.response(stream)).code == "OK"
+        await asyncio.sleep(0.1)
+        assert budget.used == 0
+
+
+@virtual_time
+async def test_only_the_headers_of_the_same_request_count():
+    async with served() as setup:
+        budget, peer, used = setup.server._resources.budget, await setup.peer(), []
+        for size in (100, 2000, 100, 2000):
+            before = budget.used
+            peer.start(PATH, b"", {**GRPC, "a": "a" * size, "b": "b" * size}, end=False)
+            peer.flush()
+            await asyncio.sleep(0.1)
+            used.append(budget.used - before)
+        assert used[0] == used[2] == 0
+        assert used[1] == used[3] > 4000
+        peer.close()
+        await asyncio.sleep(1)
+
+
+@virtual_time
+async def test_compressed_headers_are_handled_before_many_of_them_are_expanded():
+    async with served() as setup:
+        peer = await setup.peer()
+        await asyncio.sleep(0.1)
+        repeated = [*GRPC.items(), *[("k", "a" * 2000)] * 250]  # each copy takes one byte
+        streams = [peer.start(PATH, b"", repeated, end=False) for _ in range(200)]
+        data = peer.engine.data_to_send()
+        tracemalloc.start()
+        try:
+            peer.link.write(data)
+            await peer.response(streams[-1])
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert len(data) < 65_536
+        assert peak_bytes < 50_000_000

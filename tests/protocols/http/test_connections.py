@@ -46,6 +46,7 @@ INVALID = {
     "space in a name": (400, request("/T/add", b"", {"a ": "b"})),
     "long URL": (414, request("/T/add?" + "x" * 9000)),
     "many headers": (431, request("/T/add", b"", {f"h{number}": 1 for number in range(101)})),
+    "unfinished short headers": (431, b"GET / HTTP/1.1\r\n" + b"ab:cd\r\n" * 200),
     "endless header": (431, b"GET / HTTP/1.1\r\na: " + b"x" * 200_000),
     "endless trailer": (431, request("/T/add", b"0\r\na: " + b"x" * 200_000, CHUNKED)),
     "announced large body": (

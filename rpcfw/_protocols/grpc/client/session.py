@@ -59,6 +59,9 @@ class SessionEvents(Protocol):
     def on_goaway(self, reason: str) -> None:
         """Handle the server's request not to start more calls."""
 
+    def on_window_leak(self) -> None:
+        """Leave further calls to a new connection."""
+
     def on_closing(self, reason: str) -> bool:
         """Prepare to close the connection. Return True to postpone that until `close` is called again."""
         ...
@@ -290,6 +293,9 @@ class ClientSession(Http2Link):
         self._events.on_goaway(
             text or (f"HTTP/2 error code {code}" if code else "the server is closing the connection")
         )
+
+    def on_window_leak(self) -> None:
+        self._events.on_window_leak()
 
     def on_finished(self) -> None:
         super().on_finished()

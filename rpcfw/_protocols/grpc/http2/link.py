@@ -45,6 +45,11 @@ _MAX_WINDOW: Final = 2**31 - 2**24
 
 At the limit, a peer that miscounts would overflow. Dubbo for Java 3.3.0 to 3.3.6 counts one byte too many.
 """
+_LEAKED_WINDOW: Final = _MAX_WINDOW // 3
+"""A connection's window is refilled once half of it is consumed, so it only gets this small if it leaks.
+
+If a stream is reset in the middle of a DATA frame, ngh2 drops that part, and has no way to return it to the window.
+"""
 _WIDE_WINDOW_FACTOR: Final = 8
 """How much a window grows for a large message. It stays limited, because other streams wait behind data in transit."""
 _UNLIMITED: Final = 2**31 - 1
@@ -52,6 +57,8 @@ _DEFAULT_FRAME_BYTES: Final = 16_384
 _MAX_FRAME_BYTES: Final = 2**24 - 1
 _MIN_HEADER_BYTES: Final = 1024 * 1024
 """The library closes the whole connection if headers exceed its limit, so that limit is far above rpcfw's own."""
+_PARSED_BYTES: Final = 16 * 1024
+"""A server handles the events of this much data at a time, because one byte can expand to a header of 4 KiB."""
 _RESET_RATE: Final = (50_000, 5_000)
 """The number of stream resets that a client may send at once, and per second after that."""
 _STRAY_FRAME_RATE: Final = (200_000, 20_000)
@@ -142,7 +149,9 @@ class Http2Link(asyncio.BufferedProtocol):
         self.read_at = self.loop.time()
         self.reason = ""
         self.closed = self.write_paused = self.allows_pings = self._is_scheduled = self._is_lost = False
+        self._may_leak = False  # see `_LEAKED_WINDOW`
         self._buffer = buffer
+        self._parsed_bytes = _UNLIMITED if is_client else _PARSED_BYTES
         self._blocked: dict[int, Notifier] = {}
         self._responses: list[tuple[int, RawHeaders, bytes, RawHeaders]] = []
         self._consumed: list[tuple[int, int]] = []
@@ -158,6 +167,9 @@ class Http2Link(asyncio.BufferedProtocol):
 
     def on_goaway(self, code: int, text: str) -> None:
         """Handle the peer's request not to open more streams."""
+
+    def on_window_leak(self) -> None:
+        """Replace the connection gracefully, before it can no longer receive data."""
 
     def on_finished(self) -> None:
         """Close the transport, because HTTP/2 has ended after a GOAWAY frame or a protocol error."""
@@ -210,6 +222,7 @@ class Http2Link(asyncio.BufferedProtocol):
 
     def reset(self, stream: int, code: ResetCode) -> None:
         """Close a stream immediately, and discard its unsent data."""
+        self._may_leak = True
         self._control(self._engine.reset_stream, stream, int(code))
 
     def consume(self, stream: int, size: int) -> None:
@@ -344,8 +357,18 @@ class Http2Link(asyncio.BufferedProtocol):
         if self.closed:
             return
         self.read_at = self.loop.time()
+        data, step = self._buffer[:nbytes], self._parsed_bytes
+        for start in range(0, nbytes, step):
+            if not self.closed:
+                self._receive(data[start : start + step])
+        # Check after every read, because ordinary calls can use up the rest of the window long after the last reset.
+        if self._may_leak and not self.closed and self._engine.local_window_size < _LEAKED_WINDOW:
+            self._may_leak = False
+            self.on_window_leak()
+
+    def _receive(self, data: memoryview) -> None:
         try:
-            self._engine.receive_data(self._buffer[:nbytes])
+            self._engine.receive_data(data)
         except NGH2Error as error:
             self._dispatch()
             self.abort(f"HTTP/2 error: {error}")

@@ -34,6 +34,12 @@ _TINY_BYTES: Final = 4096
 # that is repeated many times, which requires a long list.
 _FEW_HEADERS: Final = 16
 _KEPT_HEADERS: Final = (b":method", b":path", b"content-type")
+_KEPT_VALUE_BYTES: Final = 1024
+_HEADER_COPIES: Final = 3
+"""A request keeps its headers as they were received, as text, and as metadata."""
+_HEADER_OVERHEAD_BYTES: Final = 300
+_FREE_HEADER_BYTES: Final = 8192
+"""The memory that the headers of a request can use without counting toward the memory budget."""
 # `HeaderDecoder` caches the previous request's headers, and calls `_replace` for each changed value. `_normalize`
 # removes or overwrites these headers, so `_replace` returns False for them, and the whole list is decoded again.
 _NEEDS_FULL_DECODE: Final = frozenset([":scheme", ":authority", "host"])
@@ -82,6 +88,7 @@ class Http2Exchange(Exchange):
 
     Attributes:
         raw_headers: The request headers as they were received, including repeated ones.
+        headers_held: The bytes of the memory budget that the headers use until the stream closes.
         received: Whether the whole request has been received.
         finished: Whether the response has ended or the stream was reset.
         is_streaming: Whether the response may wait indefinitely for the client to read it.
@@ -89,7 +96,8 @@ class Http2Exchange(Exchange):
 
     # Every call uses these. Without a slot, Python does not optimize an attribute that has a default in a class.
     __slots__ = ("_arrived", "_connection", "_held", "_is_paused", "_stream", "_withheld", "finished", "headers",
-                 "listener", "memo", "method", "path", "query", "raw_headers", "received", "started")  # fmt: skip
+                 "headers_held", "listener", "memo", "method", "path", "query", "raw_headers", "received",
+                 "started")  # fmt: skip
 
     is_streaming = _has_sent_continue = False
     _withheld: int  # the bytes that have not been acknowledged, because the body is paused
@@ -109,6 +117,7 @@ class Http2Exchange(Exchange):
         self.method = decoder.method
         self.path = decoder.path
         self.query = decoder.query
+        self.headers_held = 0
         self.listener = None
         self.received = self.started = self.finished = False
         self._is_paused = False
@@ -239,23 +248,21 @@ class Http2Exchange(Exchange):
         if listener is None or listener.held or self.is_upload:
             return
         size = min(self._arrived, LARGE_BYTES)
-        budget = connection.dispatcher.budget
-        # As with HTTP/1.1, each connection has room for one small request even if the budget is full.
-        if connection.unfinished_bytes + size > LARGE_BYTES and budget.used + size > budget.limit:
+        if connection.take_memory(size):
+            self._held = size
+        else:
             listener.reject_body(connection.dispatcher.no_memory())
-            return
-        self._held = size
-        budget.used += size
-        connection.unfinished_bytes += size
 
     def _release(self) -> None:
-        self._connection.dispatcher.budget.give(self._held)
-        self._connection.unfinished_bytes -= self._held
+        self._connection.give_memory(self._held)
         self._held = 0
 
     def on_closed(self, code: int) -> None:
         if self._held:
             self._release()
+        if self.headers_held:
+            self._connection.give_memory(self.headers_held)
+            self.headers_held = 0
         if self._withheld > 0:
             self.resume_body()
         listener, self.listener, self.finished = self.listener, None, True
@@ -296,7 +303,6 @@ class Http2Connection(Http2Link):
     Attributes:
         fail_request: Responds to a request that cannot be read, in the format that its client expects.
         detached: The handlers that continue after their stream was reset. They count toward `max_streams`.
-        unfinished_bytes: The part of the memory budget that the small unfinished requests use.
     """
 
     streams: dict[int, Any]
@@ -305,7 +311,7 @@ class Http2Connection(Http2Link):
         self,
         settings: HttpSettings,
         dispatcher: Dispatcher,
-        fail_request: Callable[[Exchange, HttpError], None],
+        fail_request: Callable[[Exchange, RpcError], None],
     ) -> None:
         super().__init__(dispatcher.settings, settings.connections.buffer, is_client=False)
         self.dispatcher = dispatcher
@@ -316,7 +322,7 @@ class Http2Connection(Http2Link):
         self.certificate: Mapping[str, Any] = {}
         self.decoder = RequestDecoder()
         self.detached: set[asyncio.Task[None]] = set()
-        self.unfinished_bytes = 0
+        self._held_bytes = 0  # see `take_memory`
         self._excused_s = 0.0  # see `detach`
         self._outflow: Outflow
         self._opened_at = self._active_at = self.loop.time()
@@ -369,15 +375,20 @@ class Http2Connection(Http2Link):
             self.reset(stream, ResetCode.REFUSED_STREAM)
             return
         # With header compression, one byte can repeat a large header, so a small request could occupy much memory.
-        # Keep only the headers that are needed to reject it.
         if len(headers) > _FEW_HEADERS and sum(len(value) for _, value in headers) > self.max_header_bytes:
-            kept = list({name: value for name, value in headers if name in _KEPT_HEADERS}.items())
-            self.streams[stream] = exchange = Http2Exchange(self, stream, kept)
             # Report the configurable limit. `max_header_bytes` is four times as large.
             message = f"the request headers exceed the limit of {self.limits.max_metadata_bytes:,} bytes"
-            self.fail_request(exchange, HttpError(431, message))
+            self._reject(stream, headers, HttpError(431, message))
             return
         self.streams[stream] = exchange = Http2Exchange(self, stream, headers)
+        excess = (
+            _HEADER_COPIES * self.decoder.size + _HEADER_OVERHEAD_BYTES * len(headers) - _FREE_HEADER_BYTES
+        )
+        if excess > 0:
+            if not self.take_memory(excess):
+                self._reject(stream, headers, self.dispatcher.no_memory())
+                return
+            exchange.headers_held = excess
         self._active_at = self.read_at
         try:
             self.settings.application(exchange)
@@ -386,6 +397,27 @@ class Http2Connection(Http2Link):
             send_error(exchange, RpcError(Code.INTERNAL, "internal server error"))
         if is_last:
             exchange.on_data(b"", True)
+
+    def _reject(self, stream: int, headers: RawHeaders, error: RpcError) -> None:
+        """Respond to a request with an error. Its stream can stay open, so keep only the headers that this needs."""
+        kept = {name: value[:_KEPT_VALUE_BYTES] for name, value in headers if name in _KEPT_HEADERS}
+        self.streams[stream] = exchange = Http2Exchange(self, stream, list(kept.items()))
+        self.fail_request(exchange, error)
+
+    def take_memory(self, size: int) -> bool:
+        """Count headers or a small unfinished body toward the memory budget. Return False if there is no room."""
+        budget = self.dispatcher.budget
+        # As with HTTP/1.1, each connection has room for one small request even if the budget is full.
+        if self._held_bytes + size > LARGE_BYTES and budget.used + size > budget.limit:
+            return False
+        budget.used += size
+        self._held_bytes += size
+        return True
+
+    def give_memory(self, size: int) -> None:
+        """Release memory that `take_memory` has counted."""
+        self.dispatcher.budget.give(size)
+        self._held_bytes -= size
 
     def detach(self, call: ExchangeContext) -> None:
         """Count a call toward `max_streams` if its handler continues although its stream was reset."""
@@ -412,6 +444,9 @@ class Http2Connection(Http2Link):
     def _send_final_goaway(self) -> None:
         self._final_goaway_at = math.inf
         self.send_goaway(is_final=True)
+
+    def on_window_leak(self) -> None:
+        self.shut_down()
 
     def on_finished(self) -> None:
         # Closing a socket that has unread data resets the connection, which could destroy the last responses.

@@ -352,7 +352,7 @@ def _unsupported_type(message: str) -> HttpError:
     return error
 
 
-def _fail_request(exchange: Exchange, error: HttpError) -> None:
+def _fail_request(exchange: Exchange, error: RpcError) -> None:
     """Respond to an HTTP/2 request that cannot be read. If it already has a call, that call responds."""
     dialect = dialect_of(exchange.headers.get("content-type", ""))
     if dialect is None or not dialect.is_framed or exchange.started or exchange.listener is not None:
