@@ -47,6 +47,8 @@ _BATCH_S = 0.005
 
 This keeps items flowing even if the producer never awaits.
 """
+_BUSY_BATCH_S = 0.00025
+"""Replaces `_BATCH_S` while the event loop is busy, because another call waits for a batch of every stream."""
 # The size of the largest array header that `_flush` writes ("array 16").
 _ARRAY_HEAD_BYTES = 3
 _LENGTH_BYTES = {0xDC: 2, 0xDD: 4}
@@ -173,8 +175,7 @@ class ItemSender:
                     await self._send_batch()
                     writer.flush()
                     await asyncio.sleep(0)  # some loops only write between iterations
-                    # With many streams, that iteration can exceed `_BATCH_S`, and would make every item due.
-                    self._due_at = clock() + _BATCH_S
+                    self._start_turn()
                 elif size >= _BATCH_BYTES or (
                     count >= _BATCH_ITEMS and (size >= _TINY_BATCH_BYTES or count >= _TINY_BATCH_ITEMS)
                 ):
@@ -190,6 +191,13 @@ class ItemSender:
             close = getattr(iterator, "aclose", None)
             if close is not None:
                 await close()
+
+    def _start_turn(self) -> None:
+        """Decide how long the producer may run, after it has let the event loop run."""
+        now = self._clock()
+        # If other streams have used up the interval, every item would be due, and would be sent on its own.
+        is_loop_busy = now >= self._due_at
+        self._due_at = now + (_BUSY_BATCH_S if is_loop_busy else _BATCH_S)
 
     def announce(self) -> None:
         """Send an empty batch, which shows that the stream has started, unless a batch has already been sent."""

@@ -68,3 +68,18 @@ async def test_each_item_of_a_slow_producer_that_never_awaits_is_sent_at_once(cl
             assert len(batches) == number + 1
 
     assert await read(produce) == list(range(5))
+
+
+async def test_a_stream_takes_short_turns_only_while_the_event_loop_is_busy(clock, batches):
+    def other_streams():
+        clock.now += 1
+
+    async def produce():
+        for number in range(36):
+            if number < 10:
+                asyncio.get_running_loop().call_soon(other_streams)
+            clock.now += 0.00011
+            yield number
+
+    assert await read(produce) == list(range(36))
+    assert batches == [1, 3, 3, 3, 3, 23]
