@@ -9,8 +9,11 @@ import contextlib
 import dataclasses
 import difflib
 import errno
+import math
 import os
 import ssl
+import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal
 
@@ -46,7 +49,7 @@ class TlsConfig:
     Attributes:
         certificate: PEM file with the certificate chain, leaf certificate first. Required for servers.
         key: PEM file with the unencrypted private key, or None if `certificate` contains the key.
-        ca: PEM file with the trusted root certificates, or None to use the system's trust store.
+        ca: PEM file with the trusted root or intermediate CA certificates, or None to use the system's trust store.
         require_client_certificate: Whether a server requires client certificates signed by `ca`.
         server_hostname: The name that a client expects in the server's certificate. Defaults to the endpoint's host.
 
@@ -162,6 +165,8 @@ class AlertingHandshake(TlsObject):
 
     outgoing: ssl.MemoryBIO | None = None
     """The data that the handshake sends to the peer."""
+    on_client: Callable[[float], None] | None = None
+    """Called with the Unix time at which the certificate of an admitted client expires."""
     _failure: ssl.SSLError | None = None
 
     def do_handshake(self) -> None:
@@ -181,6 +186,16 @@ class AlertingHandshake(TlsObject):
             raise ssl.SSLWantReadError(
                 ssl.SSL_ERROR_WANT_READ, "waiting for the TLS alert to be sent"
             ) from error
+        if self.on_client is not None and (certificate := self.getpeercert()):
+            expires_at = ssl.cert_time_to_seconds(str(certificate["notAfter"]))
+            # The certificate may have expired since `FollowingContext.follow`, or the reload may have failed.
+            if self.session_reused and _now() > expires_at:
+                raise ssl.SSLError("the client's certificate has expired")
+            self.on_client(expires_at)
+
+
+def _now() -> float:
+    return time.time()  # OpenSSL also checks certificates against the real clock
 
 
 _WRONG_VERSION = b"\x15\x03\x01\x00\x02\x02\x46"
@@ -193,6 +208,9 @@ class FollowingContext(ssl.SSLContext):
     Changes are detected by inode, size and timestamps, which takes about 1 us per file. If the new files cannot be
     loaded, for example because the certificate was replaced before its key, a warning is logged and the previous ones
     stay in use. Reloading invalidates TLS sessions, so a client cannot resume a session after `ca` has changed.
+
+    OpenSSL does not check the certificate of a client that resumes its session. A server therefore also reloads its
+    files once the certificate of any client has expired, which makes every client present its current one.
     """
 
     def __new__(
@@ -220,6 +238,7 @@ class FollowingContext(ssl.SSLContext):
         # The versions of the files that are in use, and that were last logged, so that a failure is logged once.
         self._loaded_stamp = self._logged_stamp = self._stamp()
         self._context = self._build()
+        self._sessions_expire_at = math.inf
         if side == "server" and config.ca is not None and not config.require_client_certificate:
             _log.warning(
                 "%s: ca= has no effect because client certificates are not requested; add verify_client=1 to enable "
@@ -232,24 +251,31 @@ class FollowingContext(ssl.SSLContext):
         handshake = self.follow().wrap_bio(*args, **kwargs)
         if isinstance(handshake, AlertingHandshake):
             handshake.outgoing = args[1] if len(args) > 1 else kwargs["outgoing"]
+            handshake.on_client = self._limit_sessions
         return handshake
+
+    def _limit_sessions(self, expires_at: float) -> None:
+        self._sessions_expire_at = min(self._sessions_expire_at, expires_at)
 
     def follow(self) -> ssl.SSLContext:
         """Reload the certificate files if they have changed, and return the most recent valid SSL context."""
         stamp = self._stamp()  # taken before reading, so that a change during the read is noticed next time
-        if stamp != self._loaded_stamp:
-            try:
-                self._context = self._build()
-            except (OSError, ValueError) as error:
-                if stamp != self._logged_stamp:
-                    _log.warning(
-                        "cannot load the changed certificate files; the last valid ones stay in use: %s",
-                        error,
-                    )
-                    self._logged_stamp = stamp
-            else:
-                self._loaded_stamp = self._logged_stamp = stamp
-                _log.info("reloaded the changed certificate files: %s", ", ".join(map(str, self._files)))
+        has_changed = stamp != self._loaded_stamp
+        if not has_changed and _now() <= self._sessions_expire_at:
+            return self._context
+        try:
+            self._context = self._build()
+        except (OSError, ValueError) as error:
+            if stamp != self._logged_stamp:
+                _log.warning(
+                    "cannot load the changed certificate files; the last valid ones stay in use: %s", error
+                )
+                self._logged_stamp = stamp
+            return self._context
+        self._loaded_stamp = self._logged_stamp = stamp
+        self._sessions_expire_at = math.inf
+        if has_changed:
+            _log.info("reloaded the changed certificate files: %s", ", ".join(map(str, self._files)))
         return self._context
 
     def _stamp(self) -> list[tuple[int, int, int, int] | None]:
@@ -270,6 +296,7 @@ class FollowingContext(ssl.SSLContext):
                 )
         if config.ca is not None:
             _load_roots(context, config.ca)
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust an intermediate CA without its root
         elif not server:
             context.load_default_certs(ssl.Purpose.SERVER_AUTH)
         context.sslobject_class = AlertingHandshake if server else TlsObject

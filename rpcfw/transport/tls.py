@@ -82,8 +82,10 @@ class TlsTransport:
             message = f"cannot connect to {endpoint.address}: {_reason(error)}"
             raise RpcError(Code.FAILED_PRECONDITION, message, origin=Origin.LOCAL, executed=False) from error
         # The "hostname" label is safe to trust: it is removed from the endpoints of network registries, so it can
-        # only come from the program's own URL, a local file or DNS discovery.
-        hostname = config.server_hostname or endpoint.labels.get("hostname") or endpoint.host
+        # only come from the program's own URL, a local file or DNS discovery. A host's final dot only matters to DNS.
+        hostname = (
+            config.server_hostname or endpoint.labels.get("hostname") or endpoint.host.removesuffix(".")
+        )
 
         async def dial(factory: ReceiverFactory) -> None:
             async def attempt(address: str) -> None:

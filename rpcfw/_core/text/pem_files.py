@@ -57,4 +57,6 @@ def client_context(ca: str | os.PathLike[str] | None = None) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=roots or None)
     # Python 3.13 sets this flag. It rejects private CAs that tls:// accepts, such as those without `keyUsage`.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    if ca:
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust an intermediate CA without its root
     return context

@@ -70,27 +70,32 @@ def open_clients(url: str, timeout_s: float) -> Clients:
     # A URL with `ssl_cert_reqs` may disable certificate verification, which the host name check requires.
     if parts.scheme == "rediss" and "ssl_cert_reqs" not in query:
         options["ssl_check_hostname"] = True  # the default from redis-py 6.0 on
-    # Accept the same certificates as tls://, which does not use the strict mode of Python 3.13.
+    # Accept the same certificates as tls://, which trusts an intermediate CA, and has no strict mode as in Python 3.13.
+    added_flags = [ssl.VERIFY_X509_PARTIAL_CHAIN] if "ssl_ca_certs" in query else []
     if parts.scheme == "rediss" and _HAS_VERIFY_FLAGS and "ssl_include_verify_flags" not in query:
         options["ssl_exclude_verify_flags"] = [ssl.VERIFY_X509_STRICT]
+        options["ssl_include_verify_flags"] = added_flags
     if "sentinel" in query:
         clients = _by_sentinels(parts, query, options, timeout_s)
     else:
         clients = Clients(parts.netloc.rpartition("@")[2], Redis.from_url(url, **options))
     if parts.scheme == "rediss" and not _HAS_VERIFY_FLAGS:
         for client in (clients.redis, *clients.sentinels):
-            _disable_strict_mode(client.connection_pool)
+            _set_verify_flags(client.connection_pool, added_flags)
     return clients
 
 
-def _disable_strict_mode(pool: Any) -> None:
-    """Clear `VERIFY_X509_STRICT` on a pool's new connections, for redis-py versions that have no option for it."""
+def _set_verify_flags(pool: Any, added_flags: list[ssl.VerifyFlags]) -> None:
+    """Clear `VERIFY_X509_STRICT` and add flags on a pool's new connections, if redis-py has no options for that."""
     make_connection = pool.make_connection
 
     def make_lenient_connection() -> SSLConnection:
         connection: SSLConnection = make_connection()
         with contextlib.suppress(OSError):  # redis-py reports an unreadable file when it connects
-            connection.ssl_context.get().verify_flags &= ~ssl.VERIFY_X509_STRICT
+            context = connection.ssl_context.get()
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+            for flag in added_flags:
+                context.verify_flags |= flag
         return connection
 
     pool.make_connection = make_lenient_connection
