@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import ipaddress
 import re
 from collections.abc import Mapping
 from types import MappingProxyType
@@ -158,6 +159,14 @@ def _weight_and_labels(query: str) -> tuple[int, Mapping[str, str]]:
     if not weight.isascii() or not weight.isdigit():
         raise ValueError(f"weight must be a non-negative integer, got {weight!r}")
     return int(weight), MappingProxyType(labels)
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host is `localhost` or a loopback address. Other names are not resolved."""
+    try:
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def plain_url(text: str) -> str:

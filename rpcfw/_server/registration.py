@@ -13,7 +13,7 @@ from types import MappingProxyType, TracebackType
 from typing import Protocol, Self, runtime_checkable
 
 from rpcfw._core.checks.async_only import async_only
-from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
+from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint, is_loopback
 from rpcfw._core.interface import ServiceSpec
 from rpcfw._core.runtime.clock import wall_clock
 from rpcfw._core.text.logs import get_logger
@@ -215,13 +215,21 @@ class ServiceRegistration:
         self._is_registering = True  # so that `leave` cancels the next attempt
 
     async def _wait_for_address(self) -> None:
-        """Wait until a server that only listens on wildcard addresses has an address to register."""
+        """If the server has no address that the registry's clients can reach, log that and wait for one."""
         if self.registrations or not self._server.specs:
             return
-        logger.warning(
-            "%s is not registered yet: this host has no matching address on the registry's interfaces; waiting for one",
-            self._server.endpoints[0].address,
-        )
+        if self.resolves_wildcards and any(map(_is_wildcard, self._server.endpoints)):
+            logger.warning(
+                "%s is not registered yet: this host has no matching address on the registry's interfaces; "
+                "waiting for one",
+                self._server.endpoints[0].address,
+            )
+        else:
+            logger.warning(
+                "%s is not registered, because other hosts cannot reach a loopback address; listen on 0.0.0.0 with "
+                "--listen or listen=, or use zeroconf:// for this host only",
+                (self._endpoints or self._server.endpoints)[0].address,
+            )
         self._tried.set()
         while not self.registrations:
             await asyncio.sleep(_ADDRESS_POLL_S)
@@ -287,13 +295,16 @@ class ServiceRegistration:
 
     def _advertised(self) -> Sequence[Endpoint]:
         """Return the endpoints that clients should currently connect to."""
-        if self._endpoints or not isinstance(self._registry, HostAddressSource):
-            return self._endpoints or self._server.endpoints
+        given = self._endpoints or self._server.endpoints
+        if not isinstance(self._registry, HostAddressSource):
+            return given
+        hosts = self._registry.host_addresses()
+        ignores_loopback = bool(hosts) and not any(map(is_loopback, hosts))
         endpoints: list[Endpoint] = []
-        for endpoint in self._server.endpoints:
-            if _is_wildcard(endpoint):
-                endpoints += _resolve_wildcard(endpoint, self._registry.host_addresses())
-            else:
+        for endpoint in given:
+            if _is_wildcard(endpoint) and not self._endpoints:
+                endpoints += _resolve_wildcard(endpoint, hosts)
+            elif not (ignores_loopback and is_loopback(endpoint.host)):
                 endpoints.append(endpoint)
         return endpoints
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import json
 import os
 import ssl
 from typing import Any, Final
 
+from rpcfw._core.endpoint import is_loopback
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.pem_files import client_context
 from rpcfw.errors import Code, RpcError
@@ -135,16 +135,9 @@ class KeyDownload:
         problem = f"keys must come from an https:// URL, got {_shown(url)!r}"
         if not url.host or url.scheme != "http" or (referrer is not None and referrer.scheme == "https"):
             raise ValueError(problem)
-        if not (self._allows_http or _is_loopback(url.host)):
+        if not (self._allows_http or is_loopback(url.host)):
             raise ValueError(f"{problem}; if it is inside a private network, pass allow_http=True")
         return url
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def _shown(url: URL) -> str:

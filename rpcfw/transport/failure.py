@@ -15,8 +15,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+from rpcfw._core.checks.capabilities import Flag
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
+
+RESOLVING = Flag("__rpcfw_resolving__")
+"""Marks a CancelledError that has interrupted the lookup of a host name."""
 
 _CONNECT_CHECKS = {
     errno.ECONNREFUSED: "check that the server is running and listening on this address",
@@ -123,11 +127,24 @@ async def connecting(endpoint: Endpoint, timeout_s: float) -> AsyncIterator[None
         # The operating system's ETIMEDOUT is a TimeoutError too, and keeps its own message.
         if not limit.expired():
             raise unreachable(endpoint, error) from error
+        if was_resolving(error):
+            raise unresolved(endpoint, timeout_s) from error
         late = TimeoutError(f"timed out after {timeout_s:g} s")
         raise unreachable(endpoint, late, _CONNECT_CHECKS[errno.ETIMEDOUT]) from error
     except (OSError, UnicodeError) as error:
         # The frames inside asyncio would only bury the message.
         raise unreachable(endpoint, error) from error.with_traceback(None)
+
+
+def was_resolving(timeout: TimeoutError) -> bool:
+    """Return whether the error of an `asyncio.timeout` has ended a connection attempt during its name lookup."""
+    return RESOLVING.is_on(timeout.__context__)
+
+
+def unresolved(endpoint: Endpoint, timeout_s: float) -> RpcError:
+    """Create the UNAVAILABLE error for a name lookup that has timed out."""
+    late = TimeoutError(f"resolving the name {endpoint.host} timed out after {timeout_s:g} s")
+    return unreachable(endpoint, late, "check this host's resolver and its DNS servers")
 
 
 def _reason(error: BaseException) -> str:
@@ -168,7 +185,10 @@ def _is_end_of_handshake(error: BaseException) -> bool:
 
 def _certificate_check(verify_code: int) -> str:
     if verify_code in (_HOSTNAME_MISMATCH, _IP_MISMATCH):
-        return "use a host name that the certificate lists, or set the expected name with hostname="
+        return (
+            "use a host name that the certificate lists, or set the expected name with hostname= in the URL; if the "
+            "address comes from a registry, use TlsConfig(server_hostname=...)"
+        )
     if verify_code in (_EXPIRED, _NOT_YET_VALID):
         return "renew the server's certificate, and check the system time on the client and the server"
     return "specify the CA certificate with ca= or TlsConfig(ca=...)"

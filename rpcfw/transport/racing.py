@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
-from rpcfw.transport.failure import errno_of
+from rpcfw.transport.failure import RESOLVING, errno_of
 
 Attempt = Callable[[str], Coroutine[Any, Any, None]]
 """A coroutine function that connects to one IP address."""
@@ -67,7 +67,11 @@ async def _addresses(host: str, port: int) -> Sequence[str]:
         pass
     else:
         return [host]
-    found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except asyncio.CancelledError as error:
+        RESOLVING.set_on(error)
+        raise
     families: dict[int, dict[str, None]] = {}
     for family, *_, address in found:
         families.setdefault(family, {})[str(address[0])] = None

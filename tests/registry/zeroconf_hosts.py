@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging.handlers
 import os
 import subprocess
 import sys
@@ -131,6 +132,21 @@ async def advertised_address_on_a_late_interface(here: Host, there: Host, regist
         await until_listed(registry, "10.1.0.1")
 
 
+async def loopback_listeners_are_not_announced(here: Host, there: Host, registry: Registry) -> None:
+    here.link(there, "eth0")
+    here.ip("address add 10.1.0.2/24 dev eth0")
+    there.ip("address add 10.1.0.1/24 dev eth0")
+    warnings = logging.handlers.BufferingHandler(100)
+    logging.getLogger("rpcfw").addHandler(warnings)
+    async with rpcfw.serve(Sensor()) as server, rpcfw.register(server, ALL) as entered:
+        assert not entered.registered.is_set()
+    (warning,) = warnings.buffer
+    assert "cannot reach a loopback address; listen on 0.0.0.0 with --listen" in warning.getMessage()
+    async with there.serve(f"--listen localhost:7001 --listen 0.0.0.0:7000 -r {ALL}?ttl_s=1") as report:
+        assert "not registered" not in report
+        await until_listed(registry, "10.1.0.1")
+
+
 async def wildcards_cover_the_addresses_of_the_registry(here: Host, there: Host, registry: Registry) -> None:
     here.link(there, "eth0")
     here.ip("address add 10.1.0.2/24 dev eth0", "address add fd00::2/64 dev eth0 nodad")
@@ -161,6 +177,7 @@ SCENARIOS = {
         late_and_changed_ipv6_addresses,
         several_addresses_are_one_node,
         advertised_address_on_a_late_interface,
+        loopback_listeners_are_not_announced,
         wildcards_cover_the_addresses_of_the_registry,
     )
 }

@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 
+import rpcfw
 from rpcfw.transport.racing import NEXT_ATTEMPT_S, connect_to_first
+from tests.client.cluster.fleet import Desk
 from tests.support.virtual_time import VirtualLoop, now, virtual_time
 
 V6, V4 = ["2001:db8::1", "2001:db8::2"], ["192.0.2.1", "192.0.2.2"]
@@ -110,3 +112,20 @@ def test_cancelling_ends_all_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
         assert sorted(addresses.cancelled) == V4
 
     scenario()
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "tls"])
+@pytest.mark.parametrize(
+    ("attempt_s", "expected"),
+    [
+        (None, "resolving the name shop.test timed out after 3 s; check this host's resolver"),
+        (1, "timed out after 1 s while resolving its name"),
+    ],
+)
+@virtual_time
+async def test_a_lookup_that_times_out_is_named_as_the_cause(scheme, attempt_s, expected, monkeypatch):
+    monkeypatch.setattr(VirtualLoop, "getaddrinfo", lambda *_, **__: asyncio.sleep(60))
+    options = rpcfw.ConnectionOptions(attempt_s=attempt_s)
+    async with rpcfw.connect(f"{scheme}://shop.test:7000", options=options, retry=None) as client:
+        with pytest.raises(rpcfw.RpcError, match=expected):
+            await client.stub(Desk).who()

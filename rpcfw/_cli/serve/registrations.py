@@ -123,7 +123,9 @@ class Registrations:
             if membership.registered.is_set():
                 say(f"registered at {shown(url)}")
             elif not membership.registrations:
-                say(f"not registered at {shown(url)} yet: waiting for a network address")
+                say(
+                    f"not registered at {shown(url)} yet: the server has no address that other hosts can reach"
+                )
             else:
                 say(f"not registered at {shown(url)} yet: the registry is unreachable; retrying")
 

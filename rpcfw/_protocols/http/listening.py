@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import abc
 import asyncio
-import contextlib
 import copy
-import ipaddress
 from collections.abc import Collection, Sequence
 from typing import Self
 
-from rpcfw._core.endpoint import Endpoint, plain_url
+from rpcfw._core.endpoint import Endpoint, is_loopback, plain_url
 from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher
@@ -164,7 +162,7 @@ class HttpProtocol(BuiltinProtocol):
                 host.limits,
                 host.dispatcher.settings.max_metadata_bytes,
                 lambda: host.free_connections,
-                is_loopback=endpoint.scheme == "tcp" and _is_loopback(endpoint.host),
+                is_loopback=endpoint.scheme == "tcp" and is_loopback(endpoint.host),
             )
         return self._settings[endpoint]
 
@@ -190,7 +188,7 @@ class HttpProtocol(BuiltinProtocol):
 
     def _warn_about_native_access(self) -> None:
         for shared in self._host.endpoints():
-            if shared.scheme in _TRANSPORTS and not _is_loopback(shared.host):
+            if shared.scheme in _TRANSPORTS and not is_loopback(shared.host):
                 get_logger("rpcfw").warning(
                     "native clients can call all methods at %s, including those that are not exposed; "
                     "give HTTP and gRPC their own addresses, or publish this one only through a proxy",
@@ -254,9 +252,3 @@ def _parse_address(listen: str | Endpoint, schemes: Sequence[str]) -> Endpoint:
 def _url_of(endpoint: Endpoint, schemes: Sequence[str]) -> str:
     scheme, _, rest = endpoint.address.partition("://")
     return f"{dict(zip(_TRANSPORTS, schemes, strict=True)).get(scheme, scheme)}://{rest}"
-
-
-def _is_loopback(host: str) -> bool:
-    with contextlib.suppress(ValueError):
-        return ipaddress.ip_address(host).is_loopback
-    return host == "localhost"

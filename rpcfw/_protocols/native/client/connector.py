@@ -24,6 +24,7 @@ from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.write_pacer import WritePacer
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import Transport
+from rpcfw.transport.failure import was_resolving
 
 ConnectionFactory = Callable[[Callable[[], None]], PooledConnection]
 """Creates a connection. It receives the function to call when that connection closes or stops accepting calls."""
@@ -124,10 +125,9 @@ class Connector:
                 await connection.opened(options.handshake_timeout_s)
             if not connection.usable:
                 raise _unavailable(f"{self._endpoint.address} is not accepting calls: {connection.farewell}")
-        except TimeoutError:
-            error = _unavailable(
-                f"connecting to {self._endpoint.address} timed out after {options.attempt_s:g} s"
-            )
+        except TimeoutError as timeout:
+            message = f"connecting to {self._endpoint.address} timed out after {options.attempt_s:g} s"
+            error = _unavailable(f"{message} while resolving its name" if was_resolving(timeout) else message)
             self._failed(error)
             raise error from None
         except RpcError as error:
