@@ -74,9 +74,11 @@ Event = ClusterEvent  # former name
 EventListener = Callable[[ClusterEvent], None]
 """A callback for cluster events. It runs on the event loop and must not block or raise."""
 
-_QUIET = (EventKind.ADDED, EventKind.UP, EventKind.RESTARTED, EventKind.RETURNED)
+FIRST_CONNECTION = "connected"
+"""The reason of an `UP` event that does not end a fault."""
 
 
 def log_event(event: ClusterEvent) -> None:
     """Log an event to the `rpcfw.cluster` logger. This is the default listener."""
-    logger.log(logging.DEBUG if event.kind in _QUIET else logging.INFO, "%s", event)
+    is_routine = event.kind is EventKind.ADDED or event.reason == FIRST_CONNECTION
+    logger.log(logging.DEBUG if is_routine else logging.INFO, "%s", event)

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import errno
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from rpcfw._client.channels import Services, channel_to
-from rpcfw._client.cluster.events import ClusterEvent, EventKind
+from rpcfw._client.cluster.events import FIRST_CONNECTION, ClusterEvent, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.pacing import RetryPacers
 from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, Silence, SilenceWatch
@@ -39,6 +40,7 @@ _LAST_CHANCE_S = 0.006
 # The same backoff as for failed attempts in `native/client/connector.py`.
 _BACKOFF_FACTOR = 1.6
 _MIN_JITTER, _MAX_JITTER = 0.8, 1.2
+_NOT_LISTENING = (errno.ECONNREFUSED, errno.ENOENT)
 _MAX_UNHEALTHY_NAMES = 64
 """The maximum number of unhealthy service names to read from a heartbeat."""
 
@@ -237,6 +239,7 @@ class Peer:
                         channel.last_end or "the connection was closed before the first heartbeat"
                     )
             except RpcError as error:
+                self._report_shutdown(error)
                 self._went_down(error.message)
                 wait_s = min(max(0.0, channel.retry_at - loop.time()), max_backoff_s * _MAX_JITTER)
             except Exception as error:  # raised by a transport or detector, so keep trying
@@ -408,8 +411,15 @@ class Peer:
         else:
             self.draining = False  # the draining server is gone
 
+    def _report_shutdown(self, error: RpcError) -> None:
+        """Emit DRAINING if a connection attempt has failed because the server is shutting down."""
+        # A GOAWAY frame also replaces an old connection, but only a shutdown stops listening first.
+        was_sent_away = self._graceful_close_reason and self.reason
+        if was_sent_away and error.details.get("errno") in _NOT_LISTENING:
+            self._emit_event(EventKind.DRAINING, "the server is shutting down")
+
     def _came_up(self) -> None:
-        self.attempted = True
+        is_first_attempt, self.attempted = not self.attempted, True
         if not self.up and not self.draining:
             close_reason, self._graceful_close_reason = self._graceful_close_reason, ""
             self.up, self.reason, self.offered = True, "", offered_by(self.channel)
@@ -417,7 +427,7 @@ class Peer:
             if close_reason:
                 self._on_change(self, None)
             else:
-                self._emit_event(EventKind.UP, "connected")
+                self._emit_event(EventKind.UP, FIRST_CONNECTION if is_first_attempt else "reconnected")
             self.was_silent = False
 
     def _went_down(self, reason: str) -> None:

@@ -1,0 +1,78 @@
+"""The log of a cluster shows the start and the end of a fault."""
+
+import asyncio
+import logging
+
+import pytest
+
+import rpcfw
+from rpcfw import EventKind
+from rpcfw._client.cluster.events import log_event
+from tests.client.cluster.fleet import Desk
+from tests.support.harness import Harness
+from tests.support.virtual_time import virtual_time
+
+
+def logged_kinds(caplog, address):
+    lines = [record.getMessage() for record in caplog.records if record.name == "rpcfw.cluster"]
+    return [line.partition(f"{address} ")[2].partition(":")[0] for line in lines if address in line]
+
+
+@pytest.mark.parametrize(
+    ("stop", "has_calls", "expected"),
+    [
+        ("crash", False, ["down", "up", "restarted"]),
+        ("drain", False, ["draining", "down", "up", "restarted"]),
+        ("drain", True, ["draining", "down", "up", "restarted"]),
+    ],
+)
+@virtual_time
+async def test_a_restart_is_logged_from_start_to_end(stop, has_calls, expected, caplog):
+    caplog.set_level(logging.INFO, "rpcfw.cluster")
+    harness = Harness("mem")
+    first, second = [await harness.serve(Slow()) for _ in range(2)]
+    address = first.endpoint.address
+    client = harness.connect(first, second)
+    await client.ready(Slow, nodes=2)
+    calls = asyncio.gather(*(client.stub(Slow).wait() for _ in range(8 if has_calls else 0)))
+    await asyncio.sleep(1)
+    assert bool(first.running) == has_calls
+    if stop == "crash":
+        first._connections.hang_up()
+        for connection in first._connections:
+            connection.session.abort("killed")
+    await first.drain()
+    await calls
+    await asyncio.sleep(5)
+    await harness.serve(Slow(), listen=address)
+    await asyncio.sleep(5)
+    assert logged_kinds(caplog, address) == expected
+    assert logged_kinds(caplog, second.endpoint.address) == []
+    await harness.close()
+
+
+@rpcfw.service("tests.events.Slow")
+class Slow:
+    async def wait(self) -> None:
+        await asyncio.sleep(4)
+
+
+@virtual_time
+async def test_a_first_connection_is_logged_if_it_ends_a_failure(caplog):
+    caplog.set_level(logging.INFO, "rpcfw.cluster")
+    harness = Harness("mem")
+    server = await harness.serve(Desk("a"))
+    async with rpcfw.connect(server.endpoint, "mem://late", transports=harness.transports) as client:
+        await client.ready(Desk)
+        await asyncio.sleep(1)
+        await harness.serve(Desk("b"), listen="mem://late")
+        await client.ready(Desk, nodes=2)
+    assert logged_kinds(caplog, "mem://late") == ["down", "up"]
+    await harness.close()
+
+
+@pytest.mark.parametrize(("kind", "level"), [(EventKind.ADDED, "DEBUG"), (EventKind.RETURNED, "INFO")])
+def test_the_level_of_other_events(kind, level, caplog):
+    caplog.set_level(logging.DEBUG, "rpcfw.cluster")
+    log_event(rpcfw.ClusterEvent(0, kind, "mem://a", "", ""))
+    assert [record.levelname for record in caplog.records] == [level]
