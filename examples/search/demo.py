@@ -42,7 +42,7 @@ from examples.search.timeline import Timeline
 from examples.search.traffic import Attempts, Traffic
 from examples.search.web_console import keep_calling, web_console
 from examples.search.workload import questions_about
-from rpcfw.breaker import ConsecutiveFailures, Recovery
+from rpcfw.breaker import FailureRatio, Recovery
 from rpcfw.config import TrafficRules
 from rpcfw.middleware import Retry
 
@@ -166,7 +166,7 @@ def cluster_options(fleet: Fleet) -> rpcfw.ClusterOptions:
     return rpcfw.ClusterOptions(
         heartbeat_s=HEARTBEAT_S,
         max_missed_heartbeats=MAX_MISSED_HEARTBEATS,
-        breaker=lambda: ConsecutiveFailures(recovery=recovery),
+        breaker=lambda: FailureRatio(last=20, recovery=recovery),
         outlier=None,  # outlier ejection would hide the effect of the circuit breakers
         on_event=fleet.heard,
     )
