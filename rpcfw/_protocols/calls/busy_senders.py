@@ -8,38 +8,62 @@ from __future__ import annotations
 
 import asyncio
 import math
+import weakref
 
-BURST_GAP_S = 0.001
-"""A one-way request is written at once, unless it follows another within this time. A burst shares its writes."""
+from rpcfw._core.runtime.clock import CLOCK_STEP_S
+
+_BURST_GAP_S = 1.5 * CLOCK_STEP_S
+"""A longer gap between two calls is a pause. One step of uvloop's clock also occurs in a tight loop."""
 _CHECK_INTERVAL_S = 0.25
 
 
-class LoopCheck:
-    """Suspends a caller that has held the event loop for a long time.
-
-    Other callers never suspend, so that two broadcasts reach all subscribers in the same order.
+class SenderPace:
+    """Follows the one-way calls of one event loop, on all of its connections.
 
     Attributes:
-        due_at: The loop time from which a one-way call must await `run`.
+        check_at: The loop time from which a one-way call must await `yield_if_held`.
     """
 
-    __slots__ = ("_has_loop_run", "due_at")
+    __slots__ = ("_burst_began_at", "_is_held", "_sent_at", "check_at")
 
     def __init__(self) -> None:
-        self.due_at = -math.inf
-        self._has_loop_run = True
+        self._sent_at = self._burst_began_at = self.check_at = -math.inf
+        self._is_held = False
 
-    async def run(self, now: float) -> None:
-        """Let the event loop read, unless it has run since the previous check.
+    def must_write(self, now: float, previous_at: float) -> bool:
+        """Record a request, and return whether it is the first on its connection since a pause.
 
-        Call this after the request is sent. Otherwise, the calls of other tasks could overtake it.
+        Its caller may block next. The later requests of a burst share their writes, even if it covers many connections.
+
+        Args:
+            now: The loop time.
+            previous_at: When the connection's previous one-way request was sent.
         """
-        self.due_at = now + _CHECK_INTERVAL_S
-        if not self._has_loop_run:
+        if now - self._sent_at > _BURST_GAP_S:
+            self._burst_began_at = now
+        self._sent_at = now
+        return previous_at < self._burst_began_at
+
+    async def yield_if_held(self, now: float) -> None:
+        """Let the event loop read, if it has had no iteration since the previous check.
+
+        Other callers never suspend, so that two broadcasts reach all subscribers in the same order. Call this after
+        the request is sent, or the calls of other tasks could overtake it.
+        """
+        self.check_at = now + _CHECK_INTERVAL_S
+        if self._is_held:
             await asyncio.sleep(0)  # the loop polls its sockets, but resumes this task before it reads them
             await asyncio.sleep(0)
-        self._has_loop_run = False
-        asyncio.get_running_loop().call_soon(self._note_run)
+        self._is_held = True
+        asyncio.get_running_loop().call_soon(self._release)
 
-    def _note_run(self) -> None:
-        self._has_loop_run = True
+    def _release(self) -> None:
+        self._is_held = False
+
+
+_paces = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, SenderPace]()
+
+
+def pace_of(loop: asyncio.AbstractEventLoop) -> SenderPace:
+    """Return the `SenderPace` that the connections of an event loop share."""
+    return _paces.setdefault(loop, SenderPace())

@@ -73,6 +73,28 @@ async def test_a_burst_shares_its_writes(scheme, monkeypatch):
         await until(lambda: len(mail.finished) == 1000)
 
 
+@virtual_time
+async def test_a_broadcast_to_many_connections_shares_its_writes(monkeypatch):
+    harness, mail, writes = Harness("mem"), Mail(), []
+    server = await harness.serve(mail)
+    clients = [harness.connect(server) for _ in range(20)]
+    for client in clients:
+        await client.stub(Mail).send(0)
+    await asyncio.sleep(1)
+    for client in clients:
+        connection_of(client).session.writer.batch = 1000
+    link = type(connection_of(clients[0]).session.link)
+    write = link.write
+    monkeypatch.setattr(link, "write", lambda *arguments: writes.append(write(*arguments)))
+    for _ in range(5):
+        for client in clients:
+            await client.stub(Mail).send(0)
+            work(0.0001)
+    assert len(writes) == len(clients)
+    await until(lambda: len(mail.finished) == 120)
+    await harness.close()
+
+
 @both_protocols
 @virtual_time
 async def test_only_a_caller_that_has_held_the_loop_for_long_suspends(scheme):

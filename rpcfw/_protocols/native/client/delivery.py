@@ -94,7 +94,7 @@ class OneWayDelivery(ClientRequests):
         if self._is_confirmed():
             return
         session = self.session
-        # A proxy or a closed TLS server acknowledges data that it discards, so the time counts as well.
+        # TCP's acknowledgment is no proof, because a proxy or a TLS server that has closed discards what it receives.
         is_recent = session.heard_at - self._one_way_sent_at < _CROSSING_S
         if is_recent or not session.is_acknowledged:
             self._crossed_at = session.heard_at

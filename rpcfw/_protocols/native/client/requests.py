@@ -27,7 +27,7 @@ from rpcfw._protocols.calls.attempts import (
     has_key,
     unsent_error,
 )
-from rpcfw._protocols.calls.busy_senders import BURST_GAP_S, LoopCheck
+from rpcfw._protocols.calls.busy_senders import pace_of
 from rpcfw._protocols.calls.connection import QUIET_S
 from rpcfw._protocols.native.client.binding import Binder, Bound
 from rpcfw._protocols.native.client.pending_calls import PendingCalls
@@ -70,7 +70,7 @@ class ClientRequests(PendingCalls):
         # For `delivery`: when the latest one-way call was sent, and `next_stream` at that time or 0.
         self._one_way_sent_at = -math.inf
         self._unconfirmed_streams = 0
-        self._loop_check = LoopCheck()
+        self._pace = pace_of(self._loop)
 
     if compiled is None:  # otherwise, the base class from the C extension provides `begin`
 
@@ -182,12 +182,12 @@ class ClientRequests(PendingCalls):
             writer.send(REQUEST, flags | ONEWAY, method, stream, extra, body)
             if writer.is_sending(stream):
                 return await self._until_sent(call, codec, stream)
-            if now - self._one_way_sent_at > BURST_GAP_S:
+            if self._pace.must_write(now, self._one_way_sent_at):
                 writer.flush()
             self._idle_since = self._one_way_sent_at = now
             self._unconfirmed_streams = stream + 1
-            if now >= self._loop_check.due_at:
-                await self._loop_check.run(now)
+            if now >= self._pace.check_at:
+                await self._pace.yield_if_held(now)
             return None
         if not codec.is_unary:
             return await self._streams.call(call, codec, stream, header, body)
