@@ -13,8 +13,10 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
+from rpcfw._core.call import Call
+from rpcfw._core.results import context_of
 from rpcfw._core.text.logs import get_logger
-from rpcfw._protocols.dispatcher.backlog import PoolShare
+from rpcfw._protocols.dispatcher.pool_shares import PoolShare
 from rpcfw._server.processes.object_copy import PoolState
 from rpcfw._server.servicers.threads import ServicerPool
 from rpcfw._server.thread_pool import ThreadPool
@@ -47,6 +49,12 @@ async def wait_for_abandoned(work: asyncio.Future[Any]) -> None:
         if not work.done():
             logger.warning("a cancelled call has stopped waiting for its work, which is still running")
         raise
+
+
+def note_pool_use(call: Call) -> None:
+    """Let the backlog measure a one-way call's time in its pool, without that of middleware and async providers."""
+    if call.method.oneway and (context := context_of(call)) is not None:
+        context._enter_pool()
 
 
 def _default_pool_size() -> int:

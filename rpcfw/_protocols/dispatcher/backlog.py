@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import math
 from collections import OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Any, Protocol
 
 import msgspec
@@ -19,6 +18,7 @@ from rpcfw._core.budget import Budget
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.speedups import Counts
 from rpcfw._protocols.dispatcher.context import ServerContext
+from rpcfw._protocols.dispatcher.pool_shares import PoolShare
 from rpcfw.errors import Code, RpcError
 
 _BUDGET_DIVISOR = 4
@@ -29,47 +29,6 @@ _RESERVE_DIVISOR = 10
 """Waiting requests leave up to a tenth of `max_running` for other calls."""
 _STARTS_PER_ITERATION = 64
 """Handlers can run as soon as they start, so the loop must get to read in between."""
-_QUICK_S = 0.01
-_QUICK_STREAK = 100
-"""A pool is fast once this many calls in a row have each ended within `_QUICK_S` of the previous one."""
-_FAST_POOL_CALLS = 8
-"""A fast pool may take this many calls. Waking a single worker for each short call would triple the CPU time."""
-
-
-class PoolShare:
-    """The backlog's use of a pool of threads or processes: one call for each worker, or a few more in a fast pool.
-
-    Further calls would use up their timeouts in the pool's own queue, and delay the ordinary calls behind them.
-    """
-
-    __slots__ = ("_calls", "_ended_at", "_quick_ends", "_workers")
-
-    def __init__(self, workers: int) -> None:
-        self._workers = workers
-        self._calls = self._quick_ends = 0
-        self._ended_at = -math.inf
-
-    @property
-    def is_full(self) -> bool:
-        """Whether the next request for this pool must stay in the backlog."""
-        is_fast = self._quick_ends >= _QUICK_STREAK
-        return self._calls >= (max(self._workers, _FAST_POOL_CALLS) if is_fast else self._workers)
-
-    def add(self, now: float) -> None:
-        """Count a call that has started."""
-        self._calls += 1
-        self._check_pace(now)
-
-    def remove(self, now: float) -> None:
-        """Stop counting a call that has ended."""
-        self._calls -= 1
-        self._quick_ends += 1
-        self._check_pace(now)
-        self._ended_at = now
-
-    def _check_pace(self, now: float) -> None:
-        if now - self._ended_at > _QUICK_S:
-            self._quick_ends = 0
 
 
 class WaitingRequest(msgspec.Struct):
@@ -88,6 +47,14 @@ class WaitingRequest(msgspec.Struct):
     start: Callable[[], ServerContext | None]
     pool: PoolShare | None
     followers: list[Callable[[], None]] | None = None
+
+
+class _Running(msgspec.Struct):
+    """A running call, and the parts of a worker that it has taken from its pool."""
+
+    path: str
+    pool: PoolShare | None
+    parts: int
 
 
 class BacklogOwner(Protocol):
@@ -117,13 +84,13 @@ class Backlog:
 
     Attributes:
         progress: Notified when a request has left the backlog.
-        running: The pool, if any, of each running call that counts as the backlog's. The key is the `id()` of the
-            call's context. Pass that context to `remove_running` when the call ends.
+        running: The running calls that count as the backlog's, by their context or the future of their abandoned
+            work. Pass the context to `remove_running` when a call ends.
     """
 
     def __init__(self, counts: Counts, budget: Budget) -> None:
         self.progress = Notifier()
-        self.running: dict[int, PoolShare | None] = {}
+        self.running: dict[Hashable, _Running] = {}
         self._counts = counts
         self._budget = budget
         self._used_bytes = 0
@@ -147,6 +114,11 @@ class Backlog:
             message = "no memory is left for waiting one-way calls; send fewer, or increase max_memory_bytes"
             raise RpcError(Code.RESOURCE_EXHAUSTED, message, executed=False)
         self._used_bytes += size
+        if not self._queues:  # the calls of a new burst may be longer than those of the last one
+            for pool in self._blocked:
+                pool.forget_durations()
+        if request.pool is not None and request.pool not in self._blocked:
+            self._blocked[request.pool] = _Turns()
         if owner not in self._queues:
             self._queues[owner] = deque()
             self._context = contextvars.copy_context()  # the reader's, which belongs to no call
@@ -164,25 +136,26 @@ class Backlog:
         self._ready[owner] = None
         self.schedule()
 
-    def add_running(self, work: object, pool: PoolShare | None) -> None:
+    def add_running(self, work: Hashable, path: str, pool: PoolShare | None) -> None:
         """Count a running call as the backlog's, unless it already is."""
-        if id(work) not in self.running:
-            self.running[id(work)] = pool
-            if pool is not None:
-                pool.add(asyncio.get_running_loop().time())
+        if work not in self.running:
+            self.running[work] = _Running(path, pool, 0 if pool is None else pool.take(path))
 
-    def remove_running(self, work: object) -> None:
+    def remove_running(self, work: Hashable, entered_pool_at: float | None = None) -> None:
         """Stop counting a call that has ended. Calls that were never counted are ignored."""
-        pool = self.running.pop(id(work), None)
-        if pool is not None:
-            pool.remove(asyncio.get_running_loop().time())
-            if self._blocked.get(pool):
-                self.schedule()
+        call = self.running.pop(work, None)
+        if call is None or call.pool is None:
+            return
+        call.pool.give(call.parts)
+        if entered_pool_at is not None:
+            call.pool.record(call.path, asyncio.get_running_loop().time() - entered_pool_at)
+        if self._blocked.get(call.pool):
+            self.schedule()
 
-    def keep_running(self, context: ServerContext, work: asyncio.Future[Any]) -> None:
+    def count_until_done(self, context: ServerContext, work: asyncio.Future[Any]) -> None:
         """Keep counting a cancelled call until its work in a pool has ended."""
-        if id(context) in self.running:
-            self.add_running(work, self.running[id(context)])
+        if (call := self.running.get(context)) is not None:
+            self.add_running(work, call.path, call.pool)
             work.add_done_callback(self.remove_running)
 
     def schedule(self) -> None:
@@ -193,7 +166,8 @@ class Backlog:
     def close(self) -> None:
         """Reject all waiting requests."""
         error = RpcError(Code.UNAVAILABLE, "it was still waiting at shutdown", executed=False)
-        self._blocked.clear()
+        for turns in self._blocked.values():
+            turns.clear()
         for owner, queue in list(self._queues.items()):
             while queue:
                 request = self._pop(queue)
@@ -214,7 +188,8 @@ class Backlog:
 
     def _next_turns(self) -> _Turns:
         """Return the connections that may start a request. Those that have waited for a worker come first."""
-        # `wake` can add a blocked connection to `_ready`. With this order, it leaves `_blocked` before it starts.
+        # `wake` can also put a blocked connection in `_ready`. If it started its last request from there, `_blocked`
+        # would keep a connection that has no queue.
         for pool, turns in self._blocked.items():
             if turns and not pool.is_full:
                 return turns
@@ -231,12 +206,12 @@ class Backlog:
         queue = self._queues[owner]
         pool = queue[0].pool
         if pool is not None and pool.is_full:
-            self._blocked.setdefault(pool, _Turns())[owner] = None
+            self._blocked[pool][owner] = None
         elif owner.has_one_way_slot():
             self._ready[owner] = None
             request = self._pop(queue)
             if (context := request.start()) is not None:
-                self.add_running(context, pool)
+                self.add_running(context, request.path, pool)
             self._after(owner, request)
 
     def _pop(self, queue: deque[WaitingRequest]) -> WaitingRequest:

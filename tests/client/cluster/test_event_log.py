@@ -39,7 +39,7 @@ async def test_a_restart_is_logged_from_start_to_end(stop, has_calls, expected, 
     assert bool(first.running) == has_calls
     if stop == "crash":
         first._connections.hang_up()
-        for connection in first._connections:
+        for connection in list(first._connections):
             connection.session.abort("killed")
     await first.drain()
     await calls

@@ -8,8 +8,9 @@ import threading
 import pytest
 
 import rpcfw
+import rpcfw.testing
 from rpcfw import ConnectionLimits, RpcError, blocking
-from rpcfw._protocols.dispatcher.backlog import PoolShare
+from rpcfw._protocols.dispatcher.pool_shares import PoolShare
 from tests.protocols.native.one_way import block, count_lost
 from tests.seed import seeded_rng
 from tests.support.harness import Harness, limits, until
@@ -166,7 +167,8 @@ async def gated(**changes):
 
 
 @pytest.mark.parametrize("target", ["service", "reference"])
-async def test_waiting_requests_start_only_when_a_thread_is_free(target):
+async def test_waiting_requests_start_only_when_a_thread_is_free(target, monkeypatch):
+    monkeypatch.setattr(PoolShare, "record", lambda *_: None)  # so that all calls count as long
     async with gated() as (gate, dispatcher, connect):
         client = connect()
         stub = client.stub(Gate) if target == "service" else await client.stub(Gatekeeper).open()
@@ -217,8 +219,8 @@ async def test_a_cancelled_call_counts_until_its_work_has_ended():
     async with gated() as (_, dispatcher, _):
         backlog, pool, context = dispatcher.backlog, PoolShare(1), object()
         work = asyncio.get_running_loop().create_future()
-        backlog.add_running(context, pool)
-        backlog.keep_running(context, work)
+        backlog.add_running(context, "method", pool)
+        backlog.count_until_done(context, work)
         backlog.remove_running(context)
         assert pool.is_full
         work.set_result(None)
@@ -229,20 +231,83 @@ async def test_a_cancelled_call_counts_until_its_work_has_ended():
 @pytest.mark.parametrize(
     ("workers", "durations_s", "calls"),
     [
-        (1, [0.001] * 50, 1),
-        (1, [0.001] * 200, 8),
-        (20, [0.001] * 200, 20),
-        (1, [0.02] * 200, 1),
-        (1, [*[0.001] * 200, 1, 0.001], 1),
+        (2, [], 2),
+        (2, [0.001], 2),
+        (2, [0.001] * 50, 16),
+        (2, [0.02] * 100, 4),
+        (2, [0.05] * 100, 2),
+        (2, [*[0.001] * 100, 1, *[0.001] * 20], 2),
     ],
 )
-def test_only_a_fast_pool_takes_more_calls_than_it_has_workers(workers, durations_s, calls):
-    pool, now = PoolShare(workers), 0
+def test_a_worker_only_takes_several_calls_if_they_are_short(workers, durations_s, calls):
+    pool = PoolShare(workers)
+    pool.record("another method", 0)
     for duration_s in durations_s:
-        pool.add(now)
-        now += duration_s
-        pool.remove(now)
+        pool.record("method", duration_s)
     for _ in range(calls):
         assert not pool.is_full
-        pool.add(now)
+        pool.take("method")
     assert pool.is_full
+
+
+async def slow_lookup() -> None:
+    await asyncio.sleep(1)
+
+
+@rpcfw.service("tests.one_way.Ledger")
+class Ledger:
+    """Its methods take no time in a simulation, unlike their dependency."""
+
+    entries = 0
+
+    @rpcfw.method(oneway=True)
+    def add(self, _: None = rpcfw.Depends(slow_lookup)) -> None:
+        self.entries += 1
+
+    @rpcfw.method(oneway=True)
+    def add_in_session(self, _: None = rpcfw.Depends(slow_lookup), __: None = rpcfw.Depends(session)) -> None:
+        self.entries += 1
+
+
+@rpcfw.service("tests.one_way.Ledger")
+class OlderLedger:
+    def add(self) -> None: ...
+
+
+@pytest.mark.parametrize("method", ["add", "add_in_session"])
+def test_the_wait_for_an_async_dependency_does_not_make_a_call_long(method):
+    async def scenario():
+        harness, running = Harness("mem"), []
+        server = await harness.serve(
+            Ledger(), limits=limits(threads=2, connection=ConnectionLimits(max_streams=30))
+        )
+        send = getattr(harness.connect(server).stub(Ledger), method)
+        for _ in range(2):
+            for _ in range(200):
+                await send()
+            await asyncio.sleep(4.5)
+            running.append(server.running)
+            await asyncio.sleep(60)
+        await harness.close()
+        return running
+
+    assert rpcfw.testing.run(scenario) == [16, 16]
+
+
+def test_the_calls_of_a_client_that_still_awaits_the_method_do_not_keep_a_worker():
+    async def scenario():
+        harness, ledger = Harness("mem"), Ledger()
+        server = await harness.serve(
+            ledger, limits=limits(threads=2, connection=ConnectionLimits(max_streams=4))
+        )
+        client = harness.connect(server)
+        awaited = asyncio.gather(*(client.stub(OlderLedger).add() for _ in range(2)))
+        await asyncio.sleep(0.5)
+        for _ in range(10):
+            await client.stub(Ledger).add()
+        await awaited
+        await asyncio.sleep(60)
+        await harness.close()
+        return ledger.entries
+
+    assert rpcfw.testing.run(scenario) == 12
