@@ -333,7 +333,7 @@ def test_a_call_does_not_overtake_an_earlier_start_or_cancellation(client, monke
     if is_cancelled:
         waiting = client.start(note_cancellation)
         client.run(lambda: asyncio.sleep(0))
-    monkeypatch.setattr(client, "_wait", unblock_and_wait)
+    monkeypatch.setattr(client._loop_thread, "wait", unblock_and_wait)
     client.loop().call_soon_threadsafe(block_loop)
     assert is_blocked.wait(30)
     if is_cancelled:
@@ -367,12 +367,12 @@ def test_calling_a_client_on_its_own_loop_reports_the_deadlock(client: rpcfw.Blo
 
 def test_a_client_raises_after_a_fork_instead_of_hanging(client: rpcfw.BlockingClient) -> None:
     client.stub(Shelf).add(1)
-    client._pid = os.getpid() + 1  # simulate a forked child
+    client._loop_thread._pid = os.getpid() + 1  # simulate a forked child
     try:
         with pytest.raises(rpcfw.RpcError, match="used before a fork"):
             client.stub(Shelf).add(1)
     finally:
-        client._pid = os.getpid()
+        client._loop_thread._pid = os.getpid()
 
 
 @pytest.mark.time_limit(10)
@@ -380,14 +380,14 @@ def test_a_client_raises_after_a_fork_even_if_another_thread_was_using_it(endpoi
     client = rpcfw.blocking.connect(endpoint)
     stub = client.stub(Shelf)
     stub.add(1)
-    with client._lock:  # as if held by a thread that does not exist in the child
-        client._pid = os.getpid() + 1
+    with client._loop_thread._lock:  # as if held by a thread that does not exist in the child
+        client._loop_thread._pid = os.getpid() + 1
         with pytest.raises(rpcfw.RpcError, match="used before a fork"):
             stub.add(1)
         with pytest.raises(rpcfw.RpcError, match="used before a fork"):
             list(stub.count(1))
         client.close()
-        client._pid = os.getpid()
+        client._loop_thread._pid = os.getpid()
     client.close()
 
 
@@ -413,7 +413,7 @@ def test_a_client_that_was_not_used_before_a_fork_works_on_both_sides(endpoint: 
 def test_a_client_that_is_dropped_warns_and_ends_its_thread(endpoint: str) -> None:
     clients = [rpcfw.blocking.connect(endpoint)]
     assert clients[0].stub(Shelf).add(1) == 2
-    thread = clients[0]._thread
+    thread = clients[0]._loop_thread._thread
     assert thread is not None
     with pytest.warns(ResourceWarning, match="unclosed <BlockingClient of tcp://"):
         clients.clear()

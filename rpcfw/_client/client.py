@@ -588,6 +588,16 @@ def _check_registry(source: object) -> None:
     check_object(source, "server", "watch", 'open_registry("zeroconf://")')
 
 
+def adapt_references(client: Client, adapt: Callable[[Any], object]) -> None:
+    """Make a client pass each remote reference that it receives through a function."""
+    client._callbacks.adapt = adapt
+
+
+async def deliver_one_way_calls(client: Client) -> None:
+    """Wait until the servers of a client have read its one-way calls."""
+    await asyncio.gather(*(each.deliver() for each in client.channels if isinstance(each, Channel)))
+
+
 def _check_scheme(server: object) -> None:
     """Raise ValueError for a URL with an unknown scheme, and suggest a similar scheme."""
     if not isinstance(server, str):

@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Any
 
+from rpcfw._core.interface import MethodSpec
 from rpcfw._core.runtime.greenlets import threads_are_greenlets
 from rpcfw.errors import Code, RpcError
 
@@ -147,6 +148,21 @@ class Feed:
                 raise
             if not _answer(loop, next_item, item, error):
                 return
+
+
+def with_feed(
+    method: MethodSpec, arguments: tuple[Any, ...], *, in_thread: bool = False
+) -> tuple[tuple[Any, ...], Feed | None]:
+    """Convert a synchronous stream argument to an async iterator.
+
+    Returns the new arguments and the `Feed` that supplies the items. The `Feed` is None if no argument had to be
+    converted.
+    """
+    for index, parameter in enumerate(method.parameters):
+        if parameter.is_stream and not hasattr(arguments[index], "__aiter__"):
+            feed = Feed(arguments[index], in_thread=in_thread)
+            return (*arguments[:index], feed.items(), *arguments[index + 1 :]), feed
+    return arguments, None
 
 
 def _answer(
