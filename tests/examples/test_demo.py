@@ -212,7 +212,8 @@ async def test_without_a_terminal_each_event_is_printed_as_a_line() -> None:
     lines = (await Shown(terminal=False).show()).splitlines()
     texts = [line.split(" s  ")[1] for line in lines if line]
     assert texts[:3] == ["A part", ". a at mem://a: up: connected", "> something is done"]
-    assert texts[3].startswith(". a at mem://a: down: ")
+    assert texts[3].startswith(". a at mem://a: draining: ")
+    assert texts[4].startswith(". a at mem://a: down: ")
     assert "\x1b" not in "".join(lines)
 
 

@@ -111,7 +111,7 @@ class Cluster(RetryableHandler):
         self._peers: dict[str, Peer] = {}
         self._silence = SilenceWatch(self._check_peers)
         self._watch_tasks: dict[str, asyncio.Task[None]] = {}
-        self._leaving: set[asyncio.Task[None]] = set()
+        self._leaving: dict[asyncio.Task[None], Peer] = {}
         self._ignored_addresses: set[str] = set()
         self._registry_check_task: asyncio.Task[None] | None = None
         self._reported_problem = ""
@@ -187,6 +187,9 @@ class Cluster(RetryableHandler):
         """Close all connections and stop watching the registry. Calls in progress fail with UNAVAILABLE."""
         self._closed = True
         self._silence.close()
+        leaving = list(
+            self._leaving.values()
+        )  # a task that is cancelled before it starts does not close its peer
         tasks = [*self._watch_tasks.values(), *self._leaving]
         if self._registry_check_task is not None:
             tasks.append(self._registry_check_task)
@@ -198,7 +201,7 @@ class Cluster(RetryableHandler):
         for pool in self._pools.values():
             pool.close()
         self._pools.clear()
-        peers = list(self._peers.values())
+        peers = [*self._peers.values(), *leaving]
         self._peers.clear()
         await asyncio.gather(*(peer.close() for peer in peers))
         if self._redirect_targets is not None:
@@ -247,8 +250,8 @@ class Cluster(RetryableHandler):
             self._peers.pop(peer.address, None)
             peer.unlist()
             leaving = asyncio.get_running_loop().create_task(peer.leave(), context=contextvars.Context())
-            self._leaving.add(leaving)
-            leaving.add_done_callback(self._leaving.discard)
+            self._leaving[leaving] = peer
+            leaving.add_done_callback(self._leaving.pop)
 
     def emit(self, event: ClusterEvent) -> None:
         """Count a `ClusterEvent` and pass it to the `on_event` callback. Exceptions from the callback are logged."""
