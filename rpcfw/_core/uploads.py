@@ -38,6 +38,27 @@ class LoopBridge:
         finally:
             self._waiting.discard(future)
 
+    @property
+    def is_on_loop(self) -> bool:
+        """Whether the calling coroutine runs on the call's own event loop."""
+        return asyncio.get_running_loop() is self._loop
+
+    async def wait_on_other_loop(self, work: Coroutine[Any, Any, Any]) -> Any:
+        """Do the work of `wait` for a coroutine on another event loop, such as that of a blocking client."""
+        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+        self._waiting.add(future)
+        try:
+            if self._is_closed:
+                future.cancel()
+            return await asyncio.wrap_future(future)
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise
+            raise self._new_error("the call has ended") from None
+        finally:
+            self._waiting.discard(future)
+
     def close(self) -> None:
         """Wake the waiting threads, and fail all later waits."""
         self._is_closed = True
@@ -48,7 +69,7 @@ class LoopBridge:
 class _Upload:
     """The stream argument of a method that runs in a thread.
 
-    It is also an async iterator, because the method may pass it to a coroutine that it returns.
+    It is also an async iterator, because the method may pass it to a coroutine that it returns, or to a stub.
     """
 
     def __init__(self, items: AsyncIterable[Any], bridge: LoopBridge) -> None:
@@ -73,12 +94,18 @@ class _Upload:
         return self
 
     async def __anext__(self) -> Any:
-        return await anext(self._items)
+        if self._bridge.is_on_loop:
+            return await anext(self._items)
+        item = await self._bridge.wait_on_other_loop(self._read())
+        if item is _END:
+            raise StopAsyncIteration
+        return item
 
     async def aclose(self) -> None:
-        """Close the stream."""
-        async with aclosing(self._items):
-            pass
+        """Close the stream. Another event loop leaves that to the end of the call."""
+        if self._bridge.is_on_loop:
+            async with aclosing(self._items):
+                pass
 
 
 def thread_arguments(call: Call) -> tuple[list[Any], Callable[[], None] | None]:

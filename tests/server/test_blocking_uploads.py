@@ -1,6 +1,7 @@
 """Sync methods that read a client stream as a regular iterator."""
 
 import asyncio
+import contextlib
 import threading
 from collections.abc import AsyncIterator, Iterator
 from typing import Annotated, Protocol
@@ -9,6 +10,7 @@ from unittest.mock import create_autospec
 import pytest
 
 import rpcfw
+import rpcfw.blocking
 from rpcfw import InterfaceError, RpcError
 from rpcfw.testing import SimLoop
 from rpcfw.testing.memory import in_memory
@@ -178,3 +180,45 @@ def test_a_method_in_another_process_cannot_take_a_stream():
 
     with pytest.raises(InterfaceError, match="cannot read the stream 'numbers'"):
         rpcfw.serve(Pooled())
+
+
+@rpcfw.service
+class Gateway:
+    def __init__(self, backend) -> None:
+        self._backend = backend
+
+    def total(self, numbers: Iterator[int]) -> int:
+        return self._backend.total(numbers)
+
+
+@contextlib.contextmanager
+def gateway_of(backend):
+    with (
+        rpcfw.blocking.serve(backend) as server,
+        rpcfw.blocking.connect(server.endpoint, timeout_s=None) as client,
+        rpcfw.blocking.serve(Gateway(client.stub(Reader))) as gateway,
+    ):
+        yield gateway.endpoint
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_an_upload_and_its_cancellation_are_forwarded_by_a_blocking_stub(is_cancelled):
+    backend = Reader()
+
+    async def numbers():
+        for number in range(5):
+            backend.has_read.clear()
+            yield number
+            assert await asyncio.to_thread(backend.has_read.wait, 30)
+        if is_cancelled:
+            calling.cancel()
+            await asyncio.Event().wait()
+
+    with gateway_of(backend) as endpoint:
+        async with rpcfw.connect(endpoint, timeout_s=None) as client:
+            calling = asyncio.ensure_future(client.stub(Gateway).total(numbers()))
+            await asyncio.wait([calling])
+            if is_cancelled:
+                assert await asyncio.to_thread(backend.has_failed.wait, 30)
+            else:
+                assert calling.result() == 10
