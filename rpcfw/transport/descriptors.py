@@ -5,9 +5,11 @@ A new descriptor gets the lowest free number, so that number is a lower bound on
 
 from __future__ import annotations
 
+import importlib.util
+import inspect
 import select
 import socket
-import sys
+from typing import Any
 
 from rpcfw.transport.link import Link
 
@@ -31,8 +33,20 @@ def is_among_last(descriptor: int) -> bool:
     return limit is not None and descriptor >= limit - min(_MAX_RESERVED, limit // 8)
 
 
+def _unpatched_select() -> Any:
+    """Return a `select` module with the real `poll`. eventlet removes it, and gevent's never reports a hang-up."""
+    spec = select.__spec__
+    if inspect.isbuiltin(getattr(select, "poll", None)) or spec is None or spec.loader is None:
+        return select
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+_select = _unpatched_select()
+_poll = getattr(_select, "poll", None)  # a later monkey patch must not replace it
 _HANG_UP_EVENTS = (
-    getattr(select, "POLLRDHUP", 0) | getattr(select, "POLLHUP", 0) | getattr(select, "POLLERR", 0)
+    getattr(_select, "POLLRDHUP", 0) | getattr(_select, "POLLHUP", 0) | getattr(_select, "POLLERR", 0)
 )
 """The `poll` events that indicate a closed connection. Only Linux also reports a half-closed one (POLLRDHUP)."""
 
@@ -44,9 +58,9 @@ def is_hung_up(link: Link) -> bool:
     sock = link.get_extra_info("socket")
     if sock is None:  # a link within this process
         return False
-    if sys.platform == "win32" or not hasattr(select, "poll"):  # eventlet removes it
+    if _poll is None:  # on Windows
         return _is_at_end(sock.fileno())
-    poll = select.poll()
+    poll = _poll()
     poll.register(sock.fileno(), _HANG_UP_EVENTS)
     return bool(poll.poll(0))
 

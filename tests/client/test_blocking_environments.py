@@ -320,6 +320,20 @@ class TestGreenlets:
         """
         assert run(port, program, first=patch) == "[1, 2, 3]"
 
+    def test_a_connection_that_its_server_has_closed_is_noticed(self, port, patch):
+        program = """
+            import socket, time
+            from unittest.mock import Mock
+            from rpcfw.transport import is_hung_up
+            near, far = socket.socketpair()
+            link = Mock(is_closing=bool, get_extra_info=lambda name: near)
+            far.send(b"an unread GOAWAY frame")
+            before = is_hung_up(link)
+            far.close()
+            print(before, is_hung_up(link))
+        """
+        assert run(port, program, first=patch) == "False True"
+
     def test_other_greenlets_never_see_the_loop(self, port, patch):
         program = """
             import threading, time
