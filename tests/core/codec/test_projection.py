@@ -167,7 +167,7 @@ class Point(NamedTuple):
 
 
 def test_a_tuple_of_another_length_is_rejected_before_it_is_sent():
-    with pytest.raises(MessageError, match=r"^\[1\]: expected Point with 2 values, got tuple$"):
+    with pytest.raises(MessageError, match=r"^\[1\]: expected Point with 2 values, got tuple of length 3$"):
         plan_of(list[Point]).encode([Point(1, 2), (1, 2, SECRET)])
 
 
@@ -314,6 +314,7 @@ class Stranger:
         (Model, {}, "name: Field required"),
         (list[User], {"a": UserRow("ada")}, "the value: expected a list, got dict"),
         (dict[str, User], [UserRow("ada")], "the value: expected a dict, got list"),
+        (tuple[User, int], (UserRow("ada"), 1, 2), "the value: expected 2 values, got tuple of length 3"),
         (User, Stranger(), "the value: expected User, got Stranger"),
     ],
     ids=str,

@@ -62,7 +62,10 @@ def mismatch(expected: str, value: object) -> PlacedError:
     if value is None or type(value) in (bool, int, float, str):
         wire = {"a list": "array", "a dict": "object"}.get(expected, expected)
         return PlacedError(f"expected `{wire}`, got `{'null' if value is None else type(value).__name__}`")
-    return PlacedError(f"expected {expected}, got {type(value).__name__}")
+    got = type(value).__name__
+    if isinstance(value, tuple | list) and expected.endswith(" values"):
+        got += f" of length {len(value)}"
+    return PlacedError(f"expected {expected}, got {got}")
 
 
 def exclusion_advice(owner: str, field: str) -> str:
