@@ -83,7 +83,7 @@ def configured(limits: Limits, middleware: Sequence[Middleware]) -> tuple[Limits
     return overrides[-1](limits, middleware) if overrides else (limits, middleware)
 
 
-@async_only("serve")
+@async_only("serve", otherwise="; for a registry, use rpcfw.blocking.BlockingServer(rpcfw.naming.serve(...))")
 class Server:
     """A server that exposes service implementations on one or more endpoints.
 
@@ -497,8 +497,13 @@ class Server:
             self._drain.cut.set()
             raise
 
-    def _begin_drain(self, grace_s: float | None = None) -> asyncio.Task[None]:
-        """Start the shutdown unless it has begun, and return its task. Only the first `grace_s` applies."""
+    def _begin_drain(self, grace_s: float | None = None, *, is_immediate: bool = False) -> asyncio.Task[None]:
+        """Start the shutdown unless it has begun, and return its task. `ServerThread` calls this too.
+
+        Only the first `grace_s` applies, but `is_immediate` also ends a grace period that has begun.
+        """
+        if is_immediate:
+            self._drain.cut.set()
         if self._shutdown_task is None:
             self._shutdown_task = asyncio.get_running_loop().create_task(
                 self._end(self.grace_s if grace_s is None else grace_s)

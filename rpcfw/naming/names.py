@@ -11,10 +11,11 @@ import contextlib
 import difflib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._core.call import Middleware
+from rpcfw._core.checks.async_only import async_only
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import ServiceSpec, spec_of
 from rpcfw._protocols.native.client.options import ConnectionOptions
@@ -35,6 +36,7 @@ _POLL_S = 0.25
 _MAX_SUGGESTIONS = 3
 
 
+@async_only("naming.bind", "naming.rebind")
 class Binding:
     """An async context manager that binds a name to a server. Create it with `bind` or `rebind`.
 
@@ -176,8 +178,23 @@ async def names(url: str) -> dict[str, Registration]:
         return await _names(registry)
 
 
-@contextlib.asynccontextmanager
-async def lookup(  # noqa: PLR0913  # the arguments of a client
+@async_only("naming.lookup")
+class _Lookup(Generic[S]):
+    """The context manager that `lookup` returns. It only wraps another, so that a plain `with` gets a hint."""
+
+    def __init__(self, inner: contextlib.AbstractAsyncContextManager[S]) -> None:
+        self._inner = inner
+
+    async def __aenter__(self) -> S:
+        return await self._inner.__aenter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._inner.__aexit__(kind, error, trace)
+
+
+def lookup(  # noqa: PLR0913  # the arguments of a client
     url: str,
     interface: Callable[..., S],
     *,
@@ -186,7 +203,7 @@ async def lookup(  # noqa: PLR0913  # the arguments of a client
     options: ConnectionOptions | None = None,
     transports: Mapping[str, Transport] | None = None,
     callback_middleware: Sequence[Middleware] = (),
-) -> AsyncIterator[S]:
+) -> contextlib.AbstractAsyncContextManager[S, None]:
     """Look up a name and yield a stub for its server. The client is closed when the block exits.
 
     References from the stub stay valid until then, even if the name is unbound or the registry stops.
@@ -211,6 +228,26 @@ async def lookup(  # noqa: PLR0913  # the arguments of a client
             print(await orders.get(7))
         ```
     """
+
+    @contextlib.asynccontextmanager
+    async def connected() -> AsyncIterator[S]:
+        async with Client(
+            [await locate(url, interface, transports)],
+            timeout_s=timeout_s,
+            middleware=middleware,
+            options=options,
+            transports=transports,
+            callback_middleware=callback_middleware,
+        ) as client:
+            yield client.stub(interface)
+
+    return _Lookup(connected())
+
+
+async def locate(
+    url: str, interface: Callable[..., object], transports: Mapping[str, Transport] | None
+) -> Endpoint:
+    """Return the endpoint that a name is bound to. Raises the errors of `lookup`."""
     registry, name = _open_registry(url, transports)
     async with _closing(registry):
         _, _, registry_timeout_s = endpoints_of(url)
@@ -223,15 +260,7 @@ async def lookup(  # noqa: PLR0913  # the arguments of a client
             f"pass the {found.service} interface to `lookup`",
             executed=False,
         )
-    async with Client(
-        [found.endpoint],
-        timeout_s=timeout_s,
-        middleware=middleware,
-        options=options,
-        transports=transports,
-        callback_middleware=callback_middleware,
-    ) as client:
-        yield client.stub(interface)
+    return found.endpoint
 
 
 def _open_registry(url: str, transports: Mapping[str, Transport] | None = None) -> tuple[NamingRegistry, str]:

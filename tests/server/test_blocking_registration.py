@@ -1,7 +1,10 @@
 """Service discovery without asyncio, and the errors for a `with` statement on the async API."""
 
+import asyncio
 import contextlib
 import inspect
+import subprocess
+import sys
 
 import pytest
 
@@ -10,6 +13,7 @@ import rpcfw.blocking
 import rpcfw.naming
 from examples.ports import free_port
 from rpcfw.balancer import RoundRobin
+from tests.docs.pages import ROOT
 
 
 @rpcfw.service("tests.Scale")
@@ -109,3 +113,51 @@ def test_a_plain_with_statement_names_the_blocking_function(name):
     assert not isinstance(value, contextlib.AbstractContextManager)
     assert not hasattr(value, "__enter__")
     assert not hasattr(value, "__exit__")
+
+
+@pytest.mark.parametrize("end", ["drain", "close"])
+def test_a_server_that_has_stopped_is_no_longer_listed(url, end):
+    with rpcfw.blocking.serve(Scale()) as server, rpcfw.blocking.register(server, url) as registration:
+        assert registration.wait_registered(30)
+        assert listed(url) == {"tests.Scale"}
+        getattr(server, end)()
+        assert listed(url) == set()
+
+
+def listed(url):
+    async def ask():
+        registry = rpcfw.open_registry(url)
+        try:
+            return await registry.services()
+        finally:
+            await registry.close()
+
+    return asyncio.run(ask())
+
+
+EXITING = """
+import os, sys, warnings
+import rpcfw.blocking
+from tests.server.test_blocking_registration import Scale
+
+url = sys.argv[1]
+server = rpcfw.blocking.serve(Scale()).start()
+registration = rpcfw.blocking.register(server, url).__enter__()
+assert registration.wait_registered(30)
+bindings = [rpcfw.blocking.bind(f"{url}/scale", server), rpcfw.blocking.bind(f"{url}/other", server.endpoint, Scale)]
+bindings[0].__enter__()
+with bindings[1], warnings.catch_warnings(action="ignore"):  # about a fork with threads
+    if os.fork() == 0:
+        sys.exit()
+    assert os.wait()[1] == 0
+    assert list(rpcfw.blocking.names(url)) == ["other", "scale"]
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.posix(reason="fork")
+def test_an_exit_unlists_a_server_but_that_of_a_forked_child_does_nothing(url):
+    command = [sys.executable, "-c", EXITING, url]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, cwd=ROOT)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert (listed(url), rpcfw.blocking.names(url)) == (set(), {})

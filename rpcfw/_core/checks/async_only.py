@@ -24,13 +24,18 @@ class _Missing:
         raise _RequiresAsyncWith(self._message)
 
 
-def async_only(function: str) -> Callable[[C], C]:
-    """Return a decorator for the class that `rpcfw.<function>` returns."""
+def async_only(*functions: str, otherwise: str = "") -> Callable[[C], C]:
+    """Return a decorator for the class that some async functions return.
+
+    Args:
+        functions: The names of those functions below `rpcfw`, such as `naming.bind`.
+        otherwise: More advice, for an instance that another function has created.
+    """
+    own = " or ".join(f"rpcfw.{name}()" for name in functions)
+    blocking = " or ".join(f"rpcfw.blocking.{name.rpartition('.')[2]}()" for name in functions)
+    message = f"{own} requires `async with`; without asyncio, use {blocking}{otherwise}"
 
     def decorate(cls: C) -> C:
-        message = (
-            f"rpcfw.{function}() requires `async with`; without asyncio, use rpcfw.blocking.{function}()"
-        )
         setattr(cls, _FIRST_LOOKUP, _Missing(message))
         return cls
 
