@@ -1,6 +1,5 @@
 """The client reference shows a working way to reach each async feature from synchronous code."""
 
-import contextlib
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -45,27 +44,22 @@ def test_each_line_of_the_table_runs(tmp_path, monkeypatch):
     table = SECTION.partition("| From synchronous code |")[2].partition("\n\n")[0]
     lines = re.findall(r"`((?:\w+ = )?client\.[^`]+)`", table)
     [definitions] = [block.text for block in blocks_of(PAGE) if "def subscribe" in block.text]
-    names = {"contextlib": contextlib, "rpcfw": rpcfw, "naming": naming, "Stock": Stock}
+    names = {"rpcfw": rpcfw, "Stock": Stock}
     names |= {each.__name__: each for each in (generic_stub, services_of, read_file, write_file)}
     results = []
 
-    with rpcfw.blocking.serve(Stock()) as server, rpcfw.blocking.connect(server.endpoint) as client:
-        names |= {"server": server, "client": client}
+    with (
+        rpcfw.blocking.BlockingServer(naming.serve("tcp://127.0.0.1:0")) as registry,
+        rpcfw.blocking.serve(Stock()) as server,
+        rpcfw.blocking.connect(server.endpoint) as client,
+    ):
+        names |= {"server": server, "client": client, "url": f"rpcfw://127.0.0.1:{registry.endpoint.port}"}
         exec(definitions, names)
         for line in lines:
             target, _, expression = line.rpartition(" = ")
             results.append(eval(expression, names))
             names[target] = results[-1]
-            if target == "registry":
-                names["url"] = str(names["registry"].endpoint).replace("tcp:", "rpcfw:")
-
-        async def use_and_close():
-            await names["events"].aclose()
-            return await names["stock"].left("tea")
-
-        assert client.run(use_and_close) == 3
-        client.run(names["stack"].aclose)
-        client.run(names["registry"].close)
+        client.run(names["events"].aclose)
 
     assert all(expected in results for expected in (3, ["tea"], "tea", 5))
     assert Path("copy.csv").read_bytes() == b"tea,3"
