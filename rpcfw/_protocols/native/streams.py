@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import math
+import weakref
 from collections import deque
 from collections.abc import AsyncIterable, Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -47,12 +48,18 @@ _BATCH_S = 0.005
 
 This keeps items flowing even if the producer never awaits.
 """
-_BUSY_BATCH_S = 0.00025
-"""Replaces `_BATCH_S` while the event loop is busy, because another call waits for a batch of every stream."""
+_ALL_TURNS_S = 0.02
+"""Producers that never await share this time in each loop iteration, because another call waits for all of them."""
+_MIN_TURN_S = 0.00025
+"""However many producers there are, each may run for this long, so that its items stay batched."""
 # The size of the largest array header that `_flush` writes ("array 16").
 _ARRAY_HEAD_BYTES = 3
 _LENGTH_BYTES = {0xDC: 2, 0xDD: 4}
 """The size of the length field for each msgpack array type that has one."""
+
+
+_yielding_senders = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, int]()
+"""The number of senders on each event loop that wait for their next turn."""
 
 
 def _sliced_batch(item: bytes) -> list[Buffer]:
@@ -174,8 +181,7 @@ class ItemSender:
                 if clock() >= self._due_at:
                     await self._send_batch()
                     writer.flush()
-                    await asyncio.sleep(0)  # some loops only write between iterations
-                    self._start_turn()
+                    await self._next_turn()
                 elif size >= _BATCH_BYTES or (
                     count >= _BATCH_ITEMS and (size >= _TINY_BATCH_BYTES or count >= _TINY_BATCH_ITEMS)
                 ):
@@ -192,12 +198,17 @@ class ItemSender:
             if close is not None:
                 await close()
 
-    def _start_turn(self) -> None:
-        """Decide how long the producer may run, after it has let the event loop run."""
-        now = self._clock()
-        # If other streams have used up the interval, every item would be due, and would be sent on its own.
-        is_loop_busy = now >= self._due_at
-        self._due_at = now + (_BUSY_BATCH_S if is_loop_busy else _BATCH_S)
+    async def _next_turn(self) -> None:
+        """Let the event loop run, and decide how long the producer may continue after that."""
+        loop = self._loop
+        _yielding_senders[loop] = _yielding_senders.get(loop, 0) + 1
+        try:
+            await asyncio.sleep(0)  # some loops only write between iterations
+        finally:
+            senders = _yielding_senders[loop]
+            _yielding_senders[loop] = senders - 1
+        turn_s = max(_MIN_TURN_S, min(_BATCH_S, _ALL_TURNS_S / senders))
+        self._due_at = self._clock() + turn_s
 
     def announce(self) -> None:
         """Send an empty batch, which shows that the stream has started, unless a batch has already been sent."""

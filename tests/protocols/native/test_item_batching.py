@@ -70,16 +70,23 @@ async def test_each_item_of_a_slow_producer_that_never_awaits_is_sent_at_once(cl
     assert await read(produce) == list(range(5))
 
 
-async def test_a_stream_takes_short_turns_only_while_the_event_loop_is_busy(clock, batches):
-    def other_streams():
-        clock.now += 1
+@pytest.mark.parametrize(("streams", "items_per_turn"), [(1, 46), (2, 46), (10, 19), (100, 3)])
+async def test_busy_producers_get_equal_turns_that_shrink_with_their_number(
+    streams, items_per_turn, clock, batches
+):
+    @rpcfw.service("tests.Rows")
+    class Rows:
+        async def read(self) -> AsyncIterator[int]:
+            await all_started.wait()
+            for number in range(4 * items_per_turn + 1):
+                clock.now += 0.00011
+                yield number
 
-    async def produce():
-        for number in range(36):
-            if number < 10:
-                asyncio.get_running_loop().call_soon(other_streams)
-            clock.now += 0.00011
-            yield number
+    async def download(stub):
+        return [number async for number in stub.read()]
 
-    assert await read(produce) == list(range(36))
-    assert batches == [1, 3, 3, 3, 3, 23]
+    all_started = asyncio.Barrier(streams)
+    async with rpcfw.serve(Rows()) as server, rpcfw.connect(server.endpoint) as client:
+        await asyncio.gather(*(download(client.stub(Rows)) for _ in range(streams)))
+    # The first items are sent at once, and the last producers have fewer others beside them.
+    assert batches[streams : 3 * streams] == [items_per_turn] * 2 * streams
