@@ -80,5 +80,6 @@ FIRST_CONNECTION = "connected"
 
 def log_event(event: ClusterEvent) -> None:
     """Log an event to the `rpcfw.cluster` logger. This is the default listener."""
-    is_routine = event.kind is EventKind.ADDED or event.reason == FIRST_CONNECTION
+    is_first_connection = event.kind is EventKind.UP and event.reason == FIRST_CONNECTION
+    is_routine = event.kind is EventKind.ADDED or is_first_connection
     logger.log(logging.DEBUG if is_routine else logging.INFO, "%s", event)

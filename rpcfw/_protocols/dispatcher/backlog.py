@@ -96,7 +96,7 @@ class Backlog:
         self._used_bytes = 0
         self._queues: dict[BacklogOwner, deque[WaitingRequest]] = {}
         self._ready = _Turns()  # the connections that only need a slot of the server
-        self._blocked: dict[PoolShare, _Turns] = {}  # the connections that have found a pool full
+        self._blocked: dict[PoolShare, _Turns] = {}  # for every pool, the connections that wait for a worker
         self._next_turn: asyncio.Handle | None = None
         self._context = contextvars.Context()
 

@@ -41,7 +41,10 @@ class PoolShare:
         self._used -= parts
 
     def record(self, path: str, duration_s: float) -> None:
-        """Note the time that a call has spent in the pool. The estimate rises at once, and falls slowly."""
+        """Note the time that a call has spent in the pool. The estimate rises at once, and falls slowly.
+
+        That time includes the wait for a worker, so a growing queue lowers the number of calls.
+        """
         estimate_s = self._durations_s.get(path, _LONG_S)
         self._durations_s[path] = max(duration_s, estimate_s + _SMOOTHING * (duration_s - estimate_s))
 

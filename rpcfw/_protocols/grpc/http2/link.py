@@ -57,7 +57,7 @@ _DEFAULT_FRAME_BYTES: Final = 16_384
 _MAX_FRAME_BYTES: Final = 2**24 - 1
 _MIN_HEADER_BYTES: Final = 1024 * 1024
 """The library closes the whole connection if headers exceed its limit, so that limit is far above rpcfw's own."""
-_PARSED_BYTES: Final = 16 * 1024
+_STEP_BYTES: Final = 16 * 1024
 """A server handles the events of this much data at a time, because one byte can expand to a header of 4 KiB."""
 _RESET_RATE: Final = (50_000, 5_000)
 """The number of stream resets that a client may send at once, and per second after that."""
@@ -151,7 +151,7 @@ class Http2Link(asyncio.BufferedProtocol):
         self.closed = self.write_paused = self.allows_pings = self._is_scheduled = self._is_lost = False
         self._may_leak = False  # see `_LEAKED_WINDOW`
         self._buffer = buffer
-        self._parsed_bytes = _UNLIMITED if is_client else _PARSED_BYTES
+        self._step_bytes = _UNLIMITED if is_client else _STEP_BYTES
         self._blocked: dict[int, Notifier] = {}
         self._responses: list[tuple[int, RawHeaders, bytes, RawHeaders]] = []
         self._consumed: list[tuple[int, int]] = []
@@ -357,7 +357,7 @@ class Http2Link(asyncio.BufferedProtocol):
         if self.closed:
             return
         self.read_at = self.loop.time()
-        data, step = self._buffer[:nbytes], self._parsed_bytes
+        data, step = self._buffer[:nbytes], self._step_bytes
         for start in range(0, nbytes, step):
             if not self.closed:
                 self._receive(data[start : start + step])

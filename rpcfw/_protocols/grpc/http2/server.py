@@ -35,9 +35,11 @@ _TINY_BYTES: Final = 4096
 _FEW_HEADERS: Final = 16
 _KEPT_HEADERS: Final = (b":method", b":path", b"content-type")
 _KEPT_VALUE_BYTES: Final = 1024
+"""A rejected request keeps this much of each of the `_KEPT_HEADERS`, which select the format of its error."""
 _HEADER_COPIES: Final = 3
 """A request keeps its headers as they were received, as text, and as metadata."""
 _HEADER_OVERHEAD_BYTES: Final = 300
+"""The memory of the Python objects for one header, without its text."""
 _FREE_HEADER_BYTES: Final = 8192
 """The memory that the headers of a request can use without counting toward the memory budget."""
 # `HeaderDecoder` caches the previous request's headers, and calls `_replace` for each changed value. `_normalize`
