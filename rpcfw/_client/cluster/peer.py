@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import enum
 import errno
 import math
 from collections.abc import Callable, Iterable, Mapping
@@ -40,9 +41,23 @@ _LAST_CHANCE_S = 0.006
 # The same backoff as for failed attempts in `native/client/connector.py`.
 _BACKOFF_FACTOR = 1.6
 _MIN_JITTER, _MAX_JITTER = 0.8, 1.2
+_SHUTTING_DOWN = "the server is shutting down"
 _NOT_LISTENING = (errno.ECONNREFUSED, errno.ENOENT)
 _MAX_UNHEALTHY_NAMES = 64
 """The maximum number of unhealthy service names to read from a heartbeat."""
+
+
+class State(enum.Enum):
+    """The state of a peer. The methods under "Transitions" change it."""
+
+    CONNECTING = enum.auto()
+    """The first attempt, which includes a native server's first heartbeat, has not finished. Leads to UP or DOWN."""
+    UP = enum.auto()
+    """The server is connected, answers heartbeats, and is not shutting down. Leads to RECONNECTING or DOWN."""
+    RECONNECTING = enum.auto()
+    """The connection was closed gracefully. No event reports that unless reconnecting fails. Leads to UP or DOWN."""
+    DOWN = enum.auto()
+    """The server is unreachable or shutting down, or this client has stopped the peer. Leads to UP."""
 
 
 class Peer:
@@ -50,15 +65,14 @@ class Peer:
 
     Attributes:
         channel: the connections to the endpoint.
-        up: whether the server is connected, answers heartbeats, and is not shutting down.
-        draining: whether the server has announced that it is shutting down.
+        up: whether the state is UP. This is not a property, because every call reads it.
+        draining: whether the server has announced that it is shutting down, which keeps the peer from coming up.
         reason: a human-readable reason why the peer is down.
         reported: the load metrics from the most recent heartbeat.
         instance: the server's instance ID, or an empty string while unknown.
         unhealthy: the services that the server reports as unhealthy.
         uses: the number of nodes that use this peer.
         one_way: whether the endpoint uses datagrams and therefore supports only one-way calls.
-        attempted: whether a connection attempt has finished. It includes a native server's first heartbeat.
         losses: the number of times that the peer has gone down.
         lost_at: when the connection last broke without a graceful close.
         was_silent: whether the peer is down because of missed heartbeats, which makes its failure statistics
@@ -84,10 +98,12 @@ class Peer:
         self.services: Services = {}
         self.offered: Mapping[str, Any] = {}  # service -> (version, methods), from the last handshake
         self.channel = channel_to(endpoint, transports, shared, self._channel_changed, services=self.services)
-        # A datagram endpoint has no connection to open, so it counts as up from the start.
-        self.one_way = self.up = self.attempted = isinstance(self.channel, DatagramChannel)
+        self.one_way = isinstance(self.channel, DatagramChannel)
+        if self.one_way:  # there is no connection to open
+            self._enter(State.UP, "the endpoint supports one-way calls only")
+        else:
+            self._enter(State.CONNECTING, "not connected yet")
         self.draining = False
-        self.reason = "the endpoint supports one-way calls only" if self.one_way else "not connected yet"
         self.reported: Mapping[str, float] = {}
         self.instance = ""
         self.unhealthy: frozenset[str] = frozenset()
@@ -105,9 +121,9 @@ class Peer:
         self._server_started_at = -math.inf
         self._resumed_at = -math.inf  # when this process resumed after a pause
         self._failing_since: float | None = None  # the first attempt since the last connection
-        # The reason for a graceful close, such as an idle timeout. It is only set while the peer reconnects, so a
-        # non-empty value also means that the DOWN event is postponed until reconnecting fails.
-        self._graceful_close_reason = ""
+        self._farewell = (
+            ""  # the server's reason for the last graceful close, or empty if this client has closed
+        )
         self._wakeup: asyncio.Future[bool] | None = None
         self._connection_task: asyncio.Task[None] | None = None
 
@@ -144,9 +160,46 @@ class Peer:
         return self.up and self._is_stalled
 
     @property
+    def attempted(self) -> bool:
+        """Whether the first connection attempt has finished."""
+        return self._state is not State.CONNECTING
+
+    @property
     def is_connecting(self) -> bool:
         """Whether the first connection attempt, or the first one after a graceful close, is in progress."""
-        return not self.up and (not self.attempted or bool(self._graceful_close_reason))
+        return self._state in (State.CONNECTING, State.RECONNECTING)
+
+    def unlist(self) -> None:
+        """Emit the DOWN event that a graceful close has postponed, if any, because the peer will not reconnect."""
+        if self._state is State.RECONNECTING:
+            self._went_down("no longer listed in the registry")
+
+    async def leave(self) -> None:
+        """Close the connections to this server once the calls in progress have finished.
+
+        No new calls are sent. If this coroutine is cancelled, the peer closes immediately.
+        """
+        try:
+            await self._stop()
+            if isinstance(self.channel, Channel):
+                await self.channel.drain()
+        finally:
+            await self.channel.close()
+
+    async def close(self) -> None:
+        """Close the connections to this server without waiting for calls in progress."""
+        await self._stop()
+        await self.channel.close()
+
+    async def _stop(self) -> None:
+        self._stopped()
+        self._set_stalled(False)
+        connection_task, self._connection_task = self._connection_task, None
+        if connection_task is not None:
+            connection_task.cancel()
+            await asyncio.wait([connection_task])
+
+    # Stall detection
 
     def check(self, now: float, late_s: float) -> None:
         """Check whether the server has stopped responding, and send a ping if a reply is overdue.
@@ -191,35 +244,7 @@ class Peer:
             why = "not responding; routing calls to other nodes" if is_stalled else "responding again"
             self._emit_event(EventKind.STALLED, why)
 
-    def unlist(self) -> None:
-        """Emit the DOWN event that a graceful close has postponed, if any, because the peer will not reconnect."""
-        if self._graceful_close_reason:
-            self._went_down("no longer listed in the registry")
-
-    async def leave(self) -> None:
-        """Close the connections to this server once the calls in progress have finished.
-
-        No new calls are sent. If this coroutine is cancelled, the peer closes immediately.
-        """
-        try:
-            await self._stop()
-            if isinstance(self.channel, Channel):
-                await self.channel.drain()
-        finally:
-            await self.channel.close()
-
-    async def close(self) -> None:
-        """Close the connections to this server without waiting for calls in progress."""
-        await self._stop()
-        await self.channel.close()
-
-    async def _stop(self) -> None:
-        self.up = False
-        self._set_stalled(False)
-        connection_task, self._connection_task = self._connection_task, None
-        if connection_task is not None:
-            connection_task.cancel()
-            await asyncio.wait([connection_task])
+    # Reconnecting
 
     async def _keep_connected(self, channel: Channel, retries: RetryPacers) -> None:
         """Keep the server connected and exchange heartbeats, reconnecting with exponential backoff."""
@@ -239,8 +264,7 @@ class Peer:
                         channel.last_end or "the connection was closed before the first heartbeat"
                     )
             except RpcError as error:
-                self._report_shutdown(error)
-                self._went_down(error.message)
+                self._failed_to_connect(error)
                 wait_s = min(max(0.0, channel.retry_at - loop.time()), max_backoff_s * _MAX_JITTER)
             except Exception as error:  # raised by a transport or detector, so keep trying
                 reason, wait_s = f"{type(error).__name__}: {error}", max_backoff_s
@@ -254,7 +278,7 @@ class Peer:
                 # Reconnect at once after a lasting connection. Back off if the server keeps closing new ones.
                 if not short_lived or channel.connections:
                     continue
-                if self._graceful_close_reason and short_lived > 1:
+                if self._state is State.RECONNECTING and short_lived > 1:
                     self._went_down("the connection was closed again after reconnecting")
                 jitter = _MIN_JITTER, _MAX_JITTER
                 backoff = Backoff(
@@ -279,6 +303,8 @@ class Peer:
         if is_retry:
             pacer.refund()  # so that a fleet recovers quickly from a network partition
         return connection
+
+    # Heartbeats
 
     async def _exchange_heartbeats(
         self, channel: Channel, connection: PooledConnection, *, has_pinged: bool
@@ -380,11 +406,12 @@ class Peer:
                 EventKind.RESTARTED, f"the server's instance ID changed from {before} to {self.instance}"
             )
         if draining and not was_draining:
-            self.up, self.reason = False, "the server is shutting down"
-            self._emit_event(EventKind.DRAINING, "the server is shutting down")
+            self._began_draining()
         elif has_health_changed:
             names = ", ".join(sorted(services))
             self._emit_event(EventKind.HEALTH, f"unhealthy: {names}" if names else "all services are healthy")
+
+    # Transitions
 
     def _channel_changed(self) -> None:
         """Update whether the server is up or down, after one of its connections opened or stopped accepting calls."""
@@ -404,46 +431,66 @@ class Peer:
             self.lost_at = asyncio.get_running_loop().time()
             self._went_down(channel.last_end or "the connection was lost")
         elif self.up:
-            # The connection was idle or old, or the server is shutting down. Reconnecting will show whether it is up.
-            self.up, self.reason = False, channel.last_end
-            self._graceful_close_reason = channel.last_end or "the connection was closed"
-            self._on_change(self, None)
+            self._closed_gracefully(channel.last_end)
         else:
             self.draining = False  # the draining server is gone
 
-    def _report_shutdown(self, error: RpcError) -> None:
-        """Emit DRAINING if a connection attempt has failed because the server is shutting down."""
-        # A GOAWAY frame also replaces an old connection, but only a shutdown stops listening first.
-        was_sent_away = self._graceful_close_reason and self.reason
-        if was_sent_away and error.details.get("errno") in _NOT_LISTENING:
-            self._emit_event(EventKind.DRAINING, "the server is shutting down")
-
     def _came_up(self) -> None:
-        is_first_attempt, self.attempted = not self.attempted, True
-        if not self.up and not self.draining:
-            close_reason, self._graceful_close_reason = self._graceful_close_reason, ""
-            self.up, self.reason, self.offered = True, "", offered_by(self.channel)
-            # A graceful close emitted no DOWN event, so reconnecting after one emits no UP event.
-            if close_reason:
-                self._on_change(self, None)
-            else:
-                self._emit_event(EventKind.UP, FIRST_CONNECTION if is_first_attempt else "reconnected")
-            self.was_silent = False
+        """Enter UP, unless the server is draining."""
+        if self.up or self.draining:
+            return
+        before = self._state
+        self._enter(State.UP, "")
+        self.offered = offered_by(self.channel)
+        if before is State.RECONNECTING:  # there was no DOWN event, so there is no UP event
+            self._on_change(self, None)
+        else:
+            self._emit_event(EventKind.UP, FIRST_CONNECTION if before is State.CONNECTING else "reconnected")
+        self.was_silent = False
+
+    def _closed_gracefully(self, farewell: str) -> None:
+        """Leave UP for RECONNECTING, which shows whether the connection was only old or the server is shutting down."""
+        self._enter(State.RECONNECTING, farewell)
+        self._farewell = farewell
+        self._on_change(self, None)
+
+    def _began_draining(self) -> None:
+        """Enter DOWN because a heartbeat has announced a shutdown. A peer that is RECONNECTING stays so."""
+        state = State.RECONNECTING if self._state is State.RECONNECTING else State.DOWN
+        self._enter(state, _SHUTTING_DOWN)
+        self._emit_event(EventKind.DRAINING, _SHUTTING_DOWN)
+
+    def _failed_to_connect(self, error: RpcError) -> None:
+        """Enter DOWN, after a DRAINING event if the error shows that the server is shutting down."""
+        # A server also sends its clients away to replace old connections, but only a shutdown stops listening first.
+        was_sent_away = self._state is State.RECONNECTING and bool(self._farewell)
+        if was_sent_away and error.details.get("errno") in _NOT_LISTENING:
+            self._emit_event(EventKind.DRAINING, _SHUTTING_DOWN)
+        self._went_down(error.message)
 
     def _went_down(self, reason: str) -> None:
-        close_reason, self._graceful_close_reason = self._graceful_close_reason, ""
-        reason = f"{close_reason}; {reason}" if close_reason else reason
-        was_up = self.up or bool(close_reason)  # a graceful close has not been reported as a loss yet
-        is_first_attempt = not self.attempted
-        self.up = self.draining = False
-        self.reason = reason
+        """Enter DOWN from any state."""
+        before = self._state
+        if before is State.RECONNECTING:
+            reason = f"{self._farewell or 'the connection was closed'}; {reason}"
+        self._enter(State.DOWN, reason)
+        self.draining = False
         self._silence = Silence()
         self._set_stalled(False)
-        self.attempted = True
-        if was_up:
+        if before in (State.UP, State.RECONNECTING):
             self.losses += 1
-        if was_up or is_first_attempt:
+        if before is not State.DOWN:
             self._emit_event(EventKind.DOWN, reason)
+
+    def _stopped(self) -> None:
+        """Leave UP for DOWN without an event, because this client no longer uses the server."""
+        if self.up:
+            self._enter(State.DOWN, self.reason)
+
+    def _enter(self, state: State, reason: str) -> None:
+        self._state = state
+        self.up = state is State.UP
+        self.reason = reason
 
     def _emit_event(self, kind: EventKind, reason: str) -> None:
         now = asyncio.get_running_loop().time()
