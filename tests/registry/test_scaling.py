@@ -101,7 +101,7 @@ async def test_zeroconf_scans_its_cache_once_for_a_burst_of_packets(
 ) -> None:
     registry, next_expiry = ZeroconfRegistry(), Mock(return_value=None)
     monkeypatch.setattr(registry._cache, "next_expiry", next_expiry)
-    expiring = asyncio.create_task(registry._expire_until(asyncio.get_running_loop().time() + 1.0))
+    expiring = asyncio.create_task(registry._discovery._expire_until(asyncio.get_running_loop().time() + 1.0))
     for _ in range(100):
         await asyncio.sleep(0)
         registry._received({})

@@ -37,7 +37,7 @@ CHECKS = (*registry_contract.REGISTERING, *registry_contract.LEASES)
 @pytest.fixture(autouse=True)
 def short_settling(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the settling time. Responders answer within 120 ms if there are no other queries."""
-    monkeypatch.setattr(under_test, "SETTLING_S", 0.3)
+    monkeypatch.setattr(under_test.discovery, "SETTLING_S", 0.3)
 
 
 @pytest.fixture
@@ -271,7 +271,7 @@ async def test_a_server_that_answers_late_or_only_when_asked_again_is_in_the_fir
 async def test_answers_for_other_services_do_not_imply_that_a_service_is_empty(
     place: NetworkPlace, three: frozenset[Registration], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(under_test, "SETTLING_S", 1.0)
+    monkeypatch.setattr(under_test.discovery, "SETTLING_S", 1.0)
     only = registration(7004, service="shop.Stock")
     async with opened(place) as server, server.register(only):
         assert isinstance(server, ZeroconfRegistry)

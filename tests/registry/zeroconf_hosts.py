@@ -185,7 +185,7 @@ SCENARIOS = {
 
 async def main(scenario: str, there: Host) -> None:
     # Periodic queries would hide a client that does not react to a change of its addresses.
-    zeroconf._SECOND_QUERY_S = zeroconf._QUERY_INTERVAL_S = 1000.0
+    zeroconf.discovery._SECOND_QUERY_S = zeroconf.discovery._QUERY_INTERVAL_S = 1000.0
     registry = open_registry(ALL)
     try:
         await SCENARIOS[scenario](Host(os.getpid(), "self"), there, registry)

@@ -14,9 +14,7 @@ lists that address until `ttl_s` expires.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
-import random
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import AbstractAsyncContextManager
 
@@ -25,40 +23,22 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.lease_keeper import LeaseKeeper
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import (
-    TIMEOUT_S,
-    Problems,
-    StoreUnavailable,
-    end_all,
-    keep_running,
-    seconds,
-    split_options,
-    store_backoff,
-    wait_until,
-)
+from rpcfw.registry.remote import TIMEOUT_S, Problems, seconds, split_options
 from rpcfw.registry.snapshots import SnapshotHub
-from rpcfw.registry.zeroconf.announcer import ECHO_S, Announcer
+from rpcfw.registry.zeroconf.announcer import Announcer
 from rpcfw.registry.zeroconf.cache import LONGEST_TTL_S, RegistrationCache
+from rpcfw.registry.zeroconf.discovery import SETTLING_S as SETTLING_S  # a released name
+from rpcfw.registry.zeroconf.discovery import Discovery
 from rpcfw.registry.zeroconf.network import MulticastNetwork, checked, credible
 from rpcfw.registry.zeroconf.records import Announcement, txt_of
 
 log = get_logger("rpcfw.registry")
 
 TTL_S = 15.0
-SETTLING_S = 1.0
-"""Time after the first query at which a service without responses is assumed to have no servers."""
-_ROUND_S = 0.08
-_MIN_ROUNDS = 3
-"""Minimum number of query rounds. After that, discovery is complete once a round finds no new server."""
-_SECOND_QUERY_S = 2.0
-_QUERY_INTERVAL_S = 30.0
-"""Interval between queries that check whether multicast works. Servers also announce themselves periodically."""
-_ADDRESS_POLL_S = 2.0
 _MAX_HOST_ADDRESSES = 16
 """Maximum number of addresses to announce for a wildcard listener. Each one is announced on every interface."""
 _GAP_S = 0.05
 """Minimum time between snapshots, so that bursts of changes are combined."""
-_SHORTEST_WAIT_S = 0.02
 _OPTIONS = frozenset({"ttl_s", "timeout_s", "group"})
 
 
@@ -101,14 +81,17 @@ class ZeroconfRegistry:
         self._network = MulticastNetwork(interface, self._received, self._overrun)
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._problems = Problems(functools.partial(setattr, self, "problem"))
-        self._query_task: asyncio.Task[None] | None = None
-        # Set once the servers have had time to answer the first query.
-        self._settled = asyncio.Event()
-        self._cache_updated = asyncio.Event()
+        self._discovery = Discovery(
+            self._network,
+            self._cache,
+            ttl_s,
+            watched=self._hub.watched,
+            publish=self._publish,
+            report=functools.partial(self._problems.report, "finding servers"),
+        )
         self._unpublished_services: set[str] = set()
         self._flush_timer: asyncio.TimerHandle | None = None
         self._published_at = 0.0
-        self._overrun_at = -LONGEST_TTL_S  # early enough that the first overrun is logged
         self._announcer: Announcer | None = None
         self._lease_keeper: LeaseKeeper | None = None
         self._closed = False
@@ -186,11 +169,10 @@ class ZeroconfRegistry:
 
         The first call waits for the servers on the network to respond.
         """
-        self._cache.expire(asyncio.get_running_loop().time())
-        self._start_queries()
+        self._start_discovery()
         try:
             async with asyncio.timeout(self._timeout_s):
-                await self._settled.wait()
+                await self._discovery.settled.wait()
         except TimeoutError:
             raise RpcError(Code.UNAVAILABLE, self.problem or "multicast DNS discovery timed out") from None
         if self.problem:
@@ -206,16 +188,14 @@ class ZeroconfRegistry:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
             self._flush_timer = None
-        querying, self._query_task = self._query_task, None
-        if querying is not None:
-            await end_all([querying])
+        await self._discovery.stop()
         await self._network.close()
 
     # ------------------------------------------------------------------------------------ receiving
 
     def _received(self, announcements: Mapping[str, Announcement]) -> None:
         self._publish(self._cache.update(announcements, asyncio.get_running_loop().time()))
-        self._cache_updated.set()
+        self._discovery.cache_updated.set()
         if self._announcer is not None:
             self._announcer.listen()
 
@@ -225,9 +205,9 @@ class ZeroconfRegistry:
         The dropped packets may have been announcements from healthy servers.
         """
         now = asyncio.get_running_loop().time()
-        if now - self._overrun_at >= LONGEST_TTL_S:
+        if now - self._discovery.overrun_at >= LONGEST_TTL_S:
             log.warning("multicast DNS on %s: rate limit exceeded, dropping packets", self._network.interface)
-        self._overrun_at = now
+        self._discovery.overrun_at = now
         self._cache.freeze(now + self._ttl_s)
         if self._announcer is not None:
             self._announcer.overrun = True
@@ -245,115 +225,19 @@ class ZeroconfRegistry:
         for service in changed:
             found = self._cache.of(service)
             # Until all servers have had time to respond, the list may be partial. Publish it only if queries fail.
-            if self._settled.is_set() or (found and self.problem):
+            if self._discovery.settled.is_set() or (found and self.problem):
                 self._hub.publish(service, found)
-
-    # ------------------------------------------------------------------------------------ querying and expiring
-
-    def _start_queries(self) -> None:
-        if self._query_task is None and not self._closed:
-            report = functools.partial(self._problems.report, "finding servers")
-            self._query_task = asyncio.create_task(
-                keep_running(functools.partial(self._query_and_expire, new_rng()), report),
-                name="rpcfw multicast DNS",
-            )
-
-    async def _query_and_expire(self, rng: random.Random) -> None:
-        backoff = store_backoff(rng)
-        is_first_query = True
-        loop = asyncio.get_running_loop()
-        while True:
-            addresses = self._network.current_addresses()
-            try:
-                await self._query()
-            except StoreUnavailable as error:
-                self._problems.report("finding servers", str(error))
-                self._publish(set(self._hub.watched()))
-                # Announcements cannot arrive either, so the registrations of healthy servers would expire.
-                self._cache.freeze(loop.time() + self._ttl_s)
-                await asyncio.sleep(backoff.next_s())
-                continue
-            backoff.reset()
-            self._problems.report("finding servers", "")
-            if not self._settled.is_set():
-                await self._settle()
-            interval_s = _QUERY_INTERVAL_S * rng.uniform(0.8, 1.0)
-            query_at = loop.time() + (_SECOND_QUERY_S if is_first_query else interval_s)
-            while loop.time() < query_at and addresses == self._network.current_addresses():
-                await self._expire_until(min(query_at, loop.time() + _ADDRESS_POLL_S))
-            is_first_query = addresses != self._network.current_addresses()
-
-    async def _settle(self) -> None:
-        """Wait for servers to respond to the first multicast DNS query.
-
-        The query is resent at increasing intervals in case of packet loss.
-        """
-        loop = asyncio.get_running_loop()
-        until = loop.time() + SETTLING_S
-        rounds = 0
-        while loop.time() < until:
-            size_before = len(self._cache)
-            await self._expire_until(min(loop.time() + _ROUND_S, until))
-            rounds += 1
-            has_all_services = len(self._cache) > 0 and all(map(self._cache.of, self._hub.watched()))
-            found_nothing_new = len(self._cache) == size_before
-            if rounds >= _MIN_ROUNDS and has_all_services and found_nothing_new:
-                break
-            if rounds.bit_count() == 1:  # after 1, 2, 4 and 8 rounds
-                self._query_directly()
-        self._settled.set()
-        self._publish(set(self._hub.watched()))
-
-    async def _query(self) -> None:
-        """Send a multicast DNS query to discover servers.
-
-        Raises `StoreUnavailable` if this process does not receive its own query, meaning that multicast is not working.
-        """
-        await self._network.open()
-        loop = asyncio.get_running_loop()
-        # Try several times, so that a single lost packet is not reported as an outage.
-        for _ in range(3):
-            queried_at = loop.time()
-            self._network.query_received.clear()
-            if self._settled.is_set():
-                self._network.query()
-            else:
-                # Watchers are waiting, and the answer to a standard query can be delayed by a second.
-                self._query_directly()
-            if await wait_until(self._network.query_received, loop.time() + ECHO_S):
-                return
-            # The rate limiter may have dropped our own query, so its absence proves nothing.
-            if self._overrun_at >= queried_at:
-                return
-        # Close the sockets, so that the next attempt opens new ones on the interfaces that exist by then.
-        await self._network.close()
-        raise StoreUnavailable(self._network.no_echo)
-
-    def _query_directly(self) -> None:
-        self._network.query_directly(self._cache.left_s(asyncio.get_running_loop().time()))
-
-    async def _expire_until(self, until: float) -> None:
-        """Remove expired registrations from the cache until the event loop's clock reaches `until`."""
-        loop = asyncio.get_running_loop()
-        while (now := loop.time()) < until:
-            expiry = self._cache.next_expiry()
-            if expiry is None or expiry > until:
-                self._cache_updated.clear()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout_at(until):
-                        await self._cache_updated.wait()  # a new registration may expire earlier
-                        await asyncio.sleep(_SHORTEST_WAIT_S)  # scan the cache once for a burst of packets
-                continue
-            await asyncio.sleep(max(expiry - now, _SHORTEST_WAIT_S))
-            self._publish(self._cache.expire(loop.time()))
 
     # ------------------------------------------------------------------------------------ watched services
 
-    def _first_watcher(self, service: str) -> None:
-        # The query task removes expired entries, but may not have started yet. Remove them now, so that the watcher
-        # does not receive outdated registrations.
+    def _start_discovery(self) -> None:
+        # Entries only expire while discovery runs. Remove them now, so that no caller gets outdated registrations.
         self._cache.expire(asyncio.get_running_loop().time())
-        self._start_queries()
+        if not self._closed:
+            self._discovery.start()
+
+    def _first_watcher(self, service: str) -> None:
+        self._start_discovery()
         self._publish({service})
 
     def _last_watcher(self, service: str) -> None:
