@@ -1,6 +1,6 @@
 """The client side of a connection: the handshake, close requests from the server, and connection loss.
 
-`requests` sends the calls, `pending_calls` tracks them until they end, and `delivery` waits for one-way calls.
+`requests` sends the calls, `pending_calls` tracks them until they end, and `delivery` confirms one-way calls.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.runtime.shielding import shielded
-from rpcfw._protocols.calls.connection import not_connected
-from rpcfw._protocols.native.client.delivery import OneWayDelivery
+from rpcfw._protocols.calls.connection import Closing, PooledConnection, not_connected
+from rpcfw._protocols.native.client.requests import ClientRequests
 from rpcfw._protocols.native.frame_writer import COPIED_BYTES
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.session import Session
@@ -20,7 +20,7 @@ from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.errors import ProtocolError
 
 
-class ClientConnection(OneWayDelivery):
+class ClientConnection(ClientRequests):
     """A connection to one server. Pass `session` to a transport, then await `opened` before making calls."""
 
     greets_with_ping = False
@@ -48,6 +48,7 @@ class ClientConnection(OneWayDelivery):
         )
         super().__init__(peer, session, on_closed, max_waiting)
         self._opened: asyncio.Future[None] = self._loop.create_future()
+        self._closing: Closing | None = None
         session.on_references_unused = self._ended
         session.delay_closing = self._delay_closing
         session.has_calls = lambda: bool(self._pending)
@@ -99,10 +100,52 @@ class ClientConnection(OneWayDelivery):
         if not self._opened.done():
             self._opened.set_exception(not_connected(f"no connection to {self.peer}: {reason}"))
             self._opened.exception()  # mark it as retrieved in case no task is waiting
-        self._end_delivery(reason, error)
+        self._cancel_exit_hook()
+        self._closing = None  # it refers to this connection
+        self._delivery.on_end(
+            self.next_stream, reason, has_failed=error is not None, has_goaway=bool(self.farewell)
+        )
         self._fail_all(f"the connection to {self.peer} was lost: {reason}")
         self._queue.dismiss()
         self._on_closed()
+
+    # Delivering one-way calls before closing
+
+    @property
+    def has_undelivered_calls(self) -> bool:
+        """Whether closing now could discard one-way calls, apart from those on references."""
+        return self._delivery.is_at_risk(self.next_stream, has_goaway=bool(self.farewell))
+
+    async def deliver(self) -> bool:
+        """Wait until the server has read the one-way calls that were sent. Return False if it has stopped reading."""
+        is_read = not self.has_undelivered_calls or await self._delivery.confirm()
+        for tunnel in self._undelivered_tunnels():
+            is_read = is_read and await tunnel.deliver()
+        return is_read
+
+    def _undelivered_tunnels(self) -> list[PooledConnection]:
+        references = self.session.references
+        if references is None or self.session.is_tunnel:
+            return []
+        return references.undelivered_tunnels()
+
+    def _delay_closing(self, reason: str) -> bool:
+        """Return False if the session can close now. Otherwise, close it after `deliver`."""
+        if self._closing is None:
+            if not self.has_undelivered_calls and not self._undelivered_tunnels():
+                return False
+            self._stop_accepting()
+            session = self.session
+            self._closing = Closing(
+                lambda: self._close_later(reason), lambda: session.abort(reason), session.context
+            )
+        return self._closing.task is not asyncio.current_task()
+
+    async def _close_later(self, reason: str) -> None:
+        if await self.deliver():
+            self.session.close(reason)
+        else:
+            self.session.abort(reason)
 
     # Frames from the server
 
@@ -121,7 +164,7 @@ class ClientConnection(OneWayDelivery):
 
     def _goaway(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         self.farewell = bytes(body).decode(errors="replace")
-        self._note_goaway()
+        self._delivery.on_goaway(self.next_stream)
         self._stop_accepting()
         if not self._pending and not self.session.has_references:
             self.session.close(f"{self.peer} asked this client to disconnect: {self.farewell}")

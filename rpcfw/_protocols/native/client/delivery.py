@@ -1,18 +1,18 @@
-"""Makes sure that a server has read the one-way calls of a connection before that connection closes.
+"""Tracks whether a server has read the one-way calls of a connection.
 
 If anything arrives at a closed socket, the kernel resets the connection, which discards the requests in transit. A
-server handles frames in order, so its answer to a ping confirms all earlier requests.
+server handles frames in order, so its answer to a later request or ping confirms all earlier one-way calls.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Collection
 
 from rpcfw._core.text.logs import get_logger
-from rpcfw._protocols.calls.connection import DELIVERY_STALL_S, Closing, PooledConnection
-from rpcfw._protocols.native.client.requests import ClientRequests
-from rpcfw.errors import Code
+from rpcfw._protocols.calls.connection import DELIVERY_STALL_S
+from rpcfw._protocols.native.session import Session
 
 logger = get_logger("rpcfw")
 
@@ -22,97 +22,88 @@ _CROSSING_S = 0.25
 """A GOAWAY frame that is read this soon after a one-way call may have been sent before that call arrived."""
 
 
-class OneWayDelivery(ClientRequests):
-    """The part of a client connection that delays closing for its one-way calls."""
+class Delivery:
+    """The latest one-way call of a client connection, and the evidence that the server has read it.
 
-    _closing: Closing | None = None
-    _crossed_at = -math.inf  # when a GOAWAY frame was read while a request may have been on its way
+    Methods that take `next_stream` expect the stream ID of the connection's next call.
 
-    @property
-    def has_undelivered_calls(self) -> bool:
-        """Whether closing now could discard one-way calls, apart from those on references."""
-        if self.session.closed or self._is_confirmed():
+    Args:
+        peer: The server's address, for the log.
+        session: The connection's session.
+        pending: The streams of the calls that wait for a reply.
+
+    Attributes:
+        sent_at: When the call was sent.
+        first_later_stream: The connection's `next_stream` right after the call, or 0 if nothing needs confirming.
+        given_up: The number of other calls that have ended without a reply since then.
+    """
+
+    __slots__ = ("_crossed_at", "_peer", "_pending", "_session", "first_later_stream", "given_up", "sent_at")
+
+    def __init__(self, peer: str, session: Session, pending: Collection[int]) -> None:
+        self._peer = peer
+        self._session = session
+        self._pending = pending
+        self.sent_at = -math.inf
+        self.first_later_stream = self.given_up = 0
+        self._crossed_at = (
+            -math.inf
+        )  # when a GOAWAY frame was read while the request may have been on its way
+
+    def record(self, now: float, next_stream: int) -> None:
+        """Note that a one-way request has been sent."""
+        self.sent_at = now
+        self.first_later_stream = next_stream
+        self.given_up = 0
+
+    def is_confirmed(self, next_stream: int) -> bool:
+        """Return whether the server has answered a request or a ping that followed the call."""
+        if not self.first_later_stream:
+            return True
+        # This subtracts the unanswered calls even if they are older, so it can only be too low.
+        later_replies = next_stream - self.first_later_stream - self.given_up - len(self._pending)
+        return later_replies > 0 or self._session.confirmed_at > self.sent_at
+
+    def is_at_risk(self, next_stream: int, *, has_goaway: bool) -> bool:
+        """Return whether closing the connection now could discard the call."""
+        if self._session.closed or self.is_confirmed(next_stream):
             return False
         # An idle client does not wait. Its server has received all data, and has no reason to send any.
-        is_recent = self._loop.time() - self._one_way_sent_at < _IDLE_S
-        return bool(is_recent or self.farewell or self._pending or self.session.has_undelivered_data)
+        is_recent = asyncio.get_running_loop().time() - self.sent_at < _IDLE_S
+        return bool(is_recent or has_goaway or self._pending or self._session.has_undelivered_data)
 
-    def _is_confirmed(self) -> bool:
-        """Return whether the server has answered a request or a ping that followed the latest one-way call."""
-        if not self._unconfirmed_streams:
-            return True
-        later_replies = self.next_stream - self._unconfirmed_streams - len(self._pending)
-        return later_replies > 0 or self.session.confirmed_at > self._one_way_sent_at
-
-    def give_up(self, stream: int, code: Code, error: Exception | None = None) -> None:
-        if self._unconfirmed_streams and stream in self._pending:
-            self._unconfirmed_streams += 1  # it ends without a reply
-        super().give_up(stream, code, error)
-
-    async def deliver(self) -> bool:
-        """Wait until the server has read the one-way calls that were sent. Return False if it has stopped reading."""
-        is_read = not self.has_undelivered_calls or await self._confirm()
-        for tunnel in self._undelivered_tunnels():
-            is_read = is_read and await tunnel.deliver()
-        return is_read
-
-    async def _confirm(self) -> bool:
-        next_stream = self.next_stream
-        is_read = await self.session.is_read_by_peer(DELIVERY_STALL_S)
-        if not is_read and not self.session.closed:
+    async def confirm(self) -> bool:
+        """Ping the server and wait for its answer. If it stops reading, log a warning and return False."""
+        awaited = self.first_later_stream
+        is_read = await self._session.is_read_by_peer(DELIVERY_STALL_S)
+        if not is_read and not self._session.closed:
             self._warn_of_loss(f"it has not answered for {DELIVERY_STALL_S:g} s")
-        if self.next_stream == next_stream:
-            self._unconfirmed_streams = 0
+        if self.first_later_stream == awaited:  # there has been no further one-way call
+            self.first_later_stream = 0
         return is_read
 
-    def _undelivered_tunnels(self) -> list[PooledConnection]:
-        references = self.session.references
-        if references is None or self.session.is_tunnel:
-            return []
-        return references.undelivered_tunnels()
-
-    def _delay_closing(self, reason: str) -> bool:
-        """Return False if the session can close now. Otherwise, close it after `deliver`."""
-        if self._closing is None:
-            if not self.has_undelivered_calls and not self._undelivered_tunnels():
-                return False
-            self._stop_accepting()
-            session = self.session
-            self._closing = Closing(
-                lambda: self._close_later(reason), lambda: session.abort(reason), session.context
-            )
-        return self._closing.task is not asyncio.current_task()
-
-    async def _close_later(self, reason: str) -> None:
-        if await self.deliver():
-            self.session.close(reason)
-        else:
-            self.session.abort(reason)
-
-    def _note_goaway(self) -> None:
-        """Ask for a confirmation if a GOAWAY frame may have crossed a one-way request."""
-        if self._is_confirmed():
+    def on_goaway(self, next_stream: int) -> None:
+        """Ask for a confirmation if a GOAWAY frame may have crossed the request."""
+        if self.is_confirmed(next_stream):
             return
-        session = self.session
+        session = self._session
         # TCP's acknowledgment is no proof, because a proxy or a TLS server that has closed discards what it receives.
-        is_recent = session.heard_at - self._one_way_sent_at < _CROSSING_S
+        is_recent = session.heard_at - self.sent_at < _CROSSING_S
         if is_recent or not session.is_acknowledged:
             self._crossed_at = session.heard_at
             session.beat()
 
-    def _end_delivery(self, reason: str, error: BaseException | None) -> None:
-        """Log the one-way calls that the end of the connection may have discarded."""
-        self._cancel_exit_hook()
-        self._closing = None  # it refers to this connection
-        if self._is_confirmed():
+    def on_end(self, next_stream: int, reason: str, *, has_failed: bool, has_goaway: bool) -> None:
+        """Log a warning if the end of the connection may have discarded the call."""
+        if self.is_confirmed(next_stream):
             return
         # Unread data causes a reset. But the end looks clean if a request arrives after the server has closed.
-        if self.farewell:  # only pings have followed it, and those may cross the end
-            has_crossed = self.session.confirmed_at < self._crossed_at
+        if has_goaway:  # only pings have followed it, and those may cross the end
+            has_crossed = self._session.confirmed_at < self._crossed_at
         else:
-            has_crossed = self.session.has_crossed_close
-        if error is not None or has_crossed:
+            has_crossed = self._session.has_crossed_close
+        if has_failed or has_crossed:
             self._warn_of_loss(reason)
 
     def _warn_of_loss(self, reason: str) -> None:
-        logger.warning("the latest one-way calls to %s may be lost: %s", self.peer, reason)
+        logger.warning("the latest one-way calls to %s may be lost: %s", self._peer, reason)

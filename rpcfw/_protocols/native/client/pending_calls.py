@@ -25,6 +25,7 @@ from rpcfw._core.speedups.choice import compiled, futures
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent, unsent_error
 from rpcfw._protocols.calls.call_queue import CallQueue
 from rpcfw._protocols.calls.connection import PooledConnection
+from rpcfw._protocols.native.client.delivery import Delivery
 from rpcfw._protocols.native.client.drifted import DriftedCodec
 from rpcfw._protocols.native.client.streams import ClientStreams
 from rpcfw._protocols.native.failures import unpack_failure
@@ -94,6 +95,7 @@ class PendingCalls(Caller, PooledConnection):
         # stream 10 finds room for 100 calls, this becomes 110, and the calls in between skip it. 0 forces a check.
         self._look_at = 0
         self._encoded: Encoded | None = None  # a body that `begin` encoded but did not send
+        self._delivery = Delivery(peer, session, self._pending)
         self._queue = CallQueue(peer, self._pending, max_waiting)
         self._deadlines = Deadlines(self._loop, self._deadlines_of_calls, self._expire)
         self._idle_since = self._loop.time()
@@ -216,6 +218,7 @@ class PendingCalls(Caller, PooledConnection):
         pending = self._pending.pop(stream, None)
         if pending is None:
             return
+        self._delivery.given_up += 1
         if not self.session.closed:
             writer = self.session.writer
             self._streams.stop(stream)

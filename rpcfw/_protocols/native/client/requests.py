@@ -67,9 +67,6 @@ class ClientRequests(PendingCalls):
         self._binder = Binder(peer)
         self._methods: dict[MethodSpec, Bound] = {}
         self._heads: dict[bytes, bytes] = {}  # the encoded prefix for the most recent metadata
-        # For `delivery`: when the latest one-way call was sent, and `next_stream` at that time or 0.
-        self._one_way_sent_at = -math.inf
-        self._unconfirmed_streams = 0
         self._pace = pace_of(self._loop)
 
     if compiled is None:  # otherwise, the base class from the C extension provides `begin`
@@ -182,10 +179,10 @@ class ClientRequests(PendingCalls):
             writer.send(REQUEST, flags | ONEWAY, method, stream, extra, body)
             if writer.is_sending(stream):
                 return await self._until_sent(call, codec, stream)
-            if self._pace.must_write(now, self._one_way_sent_at):
+            if self._pace.must_write(now, self._delivery.sent_at):
                 writer.flush()
-            self._idle_since = self._one_way_sent_at = now
-            self._unconfirmed_streams = stream + 1
+            self._idle_since = now
+            self._delivery.record(now, stream + 1)
             if now >= self._pace.check_at:
                 await self._pace.yield_if_held(now)
             return None
@@ -243,7 +240,7 @@ class ClientRequests(PendingCalls):
             raise
         finally:
             del future  # break the cycle: future -> error -> traceback -> this frame
-        self._one_way_sent_at, self._unconfirmed_streams = self.clock(), self.next_stream
+        self._delivery.record(self.clock(), self.next_stream)
         self._pending.pop(stream, None)
         self._ended()
 
