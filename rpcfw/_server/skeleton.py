@@ -124,32 +124,49 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
     call_it = with_keywords(function, method)
     streams_out = method.kind.streams_out
     offload = _stream_offload(function, method) if streams_out else offload_of(method, implementation)
-    stream = method.stream_parameter
-    if stream and offload == "process":
-        raise InterfaceError(
-            f"{name}.{method.attribute} runs in another process, so it cannot read the stream {stream.name!r}; "
-            "run it in a thread, and move its work to a private method with @rpcfw.in_process"
-        )
-    if dependencies or method.inherited.dependencies or method.marker(Guard):
-        if offload == "process":
-            raise InterfaceError(
-                f"{name}.{method.attribute} runs in another process, so it cannot have dependencies or guards; run "
-                "it in a thread, or move its work to a private method with @rpcfw.in_process"
-            )
+    has_providers = bool(dependencies or method.inherited.dependencies or method.marker(Guard))
+    if offload == "process":
+        _check_fits_process(f"{name}.{method.attribute}", method, has_providers=has_providers)
+        return process_handler(implementation, method, executors)
+    if has_providers:
         return dependency_handler(
             implementation, method, dependencies, executors, in_thread=offload == "thread"
         )
-    if offload == "thread" and stream and not streams_out:
-        return thread_upload_handler(call_it, executors)
     if offload == "thread":
-        return (thread_stream_handler if streams_out else thread_handler)(call_it, executors)
-    if offload == "process":
-        return process_handler(implementation, method, executors)
+        return _handler_in_thread(call_it, method, executors)
     if streams_out:
         return _stream_handler(call_it)
     if inspect.iscoroutinefunction(function):
         # `Direct` lets a server without middleware skip the handler and call the method itself.
         return Direct(call_it)
+    return _inline_handler(call_it, method)
+
+
+def _check_fits_process(name: str, method: MethodSpec, *, has_providers: bool) -> None:
+    """Raise InterfaceError if a method needs something that another process cannot get."""
+    if stream := method.stream_parameter:
+        raise InterfaceError(
+            f"{name} runs in another process, so it cannot read the stream {stream.name!r}; "
+            "run it in a thread, and move its work to a private method with @rpcfw.in_process"
+        )
+    if has_providers:
+        raise InterfaceError(
+            f"{name} runs in another process, so it cannot have dependencies or guards; run "
+            "it in a thread, or move its work to a private method with @rpcfw.in_process"
+        )
+
+
+def _handler_in_thread(call_it: Callable[..., Any], method: MethodSpec, executors: Executors) -> Handler:
+    if method.kind.streams_out:
+        return thread_stream_handler(call_it, executors)
+    if method.stream_parameter:
+        return thread_upload_handler(call_it, executors)
+    return thread_handler(call_it, executors)
+
+
+def _inline_handler(call_it: Callable[..., Any], method: MethodSpec) -> Handler:
+    """Return the handler for a sync function that runs on the event loop."""
+    stream = method.stream_parameter
 
     async def handle_inline(call: Call) -> Any:
         try:

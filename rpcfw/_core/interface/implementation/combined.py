@@ -569,9 +569,7 @@ def _parameters(
             where = f"{each.where}, parameter {own.name!r}"
             hint = each.hint(own.name, cls, declared)
             if (sent := parameters.get(name)) is None:
-                check_not_from_request(where, own.replace(annotation=hint))
-                if each.runs and own.default is own.empty and constraints_in(metadata_of(hint)):
-                    logger.warning("%s is not validated; use the name that the interface has", where)
+                _check_unmatched(where, own, hint, runs=each.runs)
                 continue
             if isinstance(own.default, if_loaded("pydantic.fields", "FieldInfo")):
                 hint = Annotated[hint, own.default]
@@ -592,6 +590,13 @@ def _parameters(
         if not each.is_overridden:
             _report_result(method, each.where, each.hint("return", cls, declared))
     return tuple(parameters.values())
+
+
+def _check_unmatched(where: str, parameter: inspect.Parameter, hint: Any, *, runs: bool) -> None:
+    """Report the declarations of a parameter whose name is not in the interface, because they have no effect."""
+    check_not_from_request(where, parameter.replace(annotation=hint))
+    if runs and parameter.default is parameter.empty and constraints_in(metadata_of(hint)):
+        logger.warning("%s is not validated; use the name that the interface has", where)
 
 
 def _report_result(method: MethodSpec, where: str, hint: Any) -> None:
