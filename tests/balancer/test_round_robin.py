@@ -125,3 +125,12 @@ def test_each_service_has_smooth_turns_of_its_own() -> None:
     balancer, nodes = SmoothWeighted(), fleet(1, 1)
     picked = [(balancer.pick(nodes, PLAIN), balancer.pick(nodes, OTHER)) for _ in range(4)]
     assert names(one for one, _ in picked) == names(other for _, other in picked) == "a b a b"
+
+
+@pytest.mark.parametrize("picks", range(12, 20))
+def test_round_robin_keeps_its_place_if_the_list_changes_in_the_middle_of_a_round(picks: int) -> None:
+    balancer, nodes = RoundRobin(), fleet(100, 100, 100, 100)
+    order = [balancer.pick(nodes, PLAIN) for _ in range(picks)]
+    new_list = [*nodes]
+    order += [balancer.pick(new_list, PLAIN) for _ in range(40 - picks)]
+    assert order == nodes * 10

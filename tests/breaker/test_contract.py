@@ -299,3 +299,17 @@ def test_all_states_are_reported_in_order(make: Make) -> None:
     ]
     assert told[0].startswith("closed -> open: ")
     assert told[0].endswith("; rejecting calls for 2.0 s")
+
+
+@pytest.mark.parametrize("make", OPENING)
+def test_a_breaker_that_has_closed_again_ignores_calls_from_before_it_opened(make: Make) -> None:
+    breaker = make()
+    old_calls = [breaker.enter(0.0) for _ in range(10)]
+    break_it(breaker, 0.0)
+    slow_probe = breaker.enter(3.0)
+    breaker.leave(3.0, breaker.enter(3.0), False)
+    breaker.leave(3.0, breaker.enter(3.0), False)
+    assert breaker.state(3.0) is State.CLOSED
+    for ticket in [*old_calls, slow_probe]:
+        breaker.leave(3.0, ticket, True)
+    assert breaker.state(3.0) is State.CLOSED

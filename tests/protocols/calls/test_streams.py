@@ -353,9 +353,13 @@ async def test_bytes_that_arrive_after_the_end_are_skipped(served: Served) -> No
     await served.stub.nothing()
     session = connection_of(served.client).session
     session.close("the test closes it")
+    handled = []
+    session._handlers = [lambda *arguments: handled.append(arguments)] * 256
     late = frame(REPLY, END, 0, 1, 0) * 3
     session.get_buffer(-1)[: len(late)] = late  # as asyncio's TLS does while it shuts down
     session.buffer_updated(len(late))
+    assert handled == []
+    assert session.reason == "the test closes it"
 
 
 async def test_closing_the_client_fails_its_calls(served: Served) -> None:
