@@ -12,7 +12,7 @@ import weakref
 
 from rpcfw._core.runtime.clock import CLOCK_STEP_S
 
-_BURST_GAP_S = 1.5 * CLOCK_STEP_S
+BURST_GAP_S = 1.5 * CLOCK_STEP_S
 """A longer gap between two calls is a pause. One step of uvloop's clock also occurs in a tight loop."""
 _CHECK_INTERVAL_S = 0.25
 
@@ -21,13 +21,15 @@ class SenderPace:
     """Follows the one-way calls of one event loop, on all of its connections.
 
     Attributes:
+        sent_at: When the latest request was sent.
+        burst_began_at: When the first request after the latest pause was sent.
         check_at: The loop time from which a one-way call must await `yield_if_held`.
     """
 
-    __slots__ = ("_burst_began_at", "_is_held", "_sent_at", "check_at")
+    __slots__ = ("_is_held", "burst_began_at", "check_at", "sent_at")
 
     def __init__(self) -> None:
-        self._sent_at = self._burst_began_at = self.check_at = -math.inf
+        self.sent_at = self.burst_began_at = self.check_at = -math.inf
         self._is_held = False
 
     def must_write(self, now: float, previous_at: float) -> bool:
@@ -39,10 +41,10 @@ class SenderPace:
             now: The loop time.
             previous_at: When the connection's previous one-way request was sent.
         """
-        if now - self._sent_at > _BURST_GAP_S:
-            self._burst_began_at = now
-        self._sent_at = now
-        return previous_at < self._burst_began_at
+        if now - self.sent_at > BURST_GAP_S:
+            self.burst_began_at = now
+        self.sent_at = now
+        return previous_at < self.burst_began_at
 
     async def yield_if_held(self, now: float) -> None:
         """Let the event loop read, if it has had no iteration since the previous check.

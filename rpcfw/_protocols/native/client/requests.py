@@ -27,7 +27,7 @@ from rpcfw._protocols.calls.attempts import (
     has_key,
     unsent_error,
 )
-from rpcfw._protocols.calls.busy_senders import pace_of
+from rpcfw._protocols.calls.busy_senders import BURST_GAP_S, pace_of
 from rpcfw._protocols.calls.connection import QUIET_S
 from rpcfw._protocols.native.client.binding import Binder, Bound
 from rpcfw._protocols.native.client.pending_calls import PendingCalls
@@ -179,12 +179,17 @@ class ClientRequests(PendingCalls):
             writer.send(REQUEST, flags | ONEWAY, method, stream, extra, body)
             if writer.is_sending(stream):
                 return await self._until_sent(call, codec, stream)
-            if self._pace.must_write(now, self._delivery.sent_at):
+            # This inlines `SenderPace.must_write` and `Delivery.record`, which would add 5 % to a one-way call.
+            pace, delivery = self._pace, self._delivery
+            if now - pace.sent_at > BURST_GAP_S:
+                pace.burst_began_at = now
+            if delivery.sent_at < pace.burst_began_at:
                 writer.flush()
-            self._idle_since = now
-            self._delivery.record(now, stream + 1)
-            if now >= self._pace.check_at:
-                await self._pace.yield_if_held(now)
+            self._idle_since = pace.sent_at = delivery.sent_at = now
+            delivery.first_later_stream = stream + 1
+            delivery.given_up = 0
+            if now >= pace.check_at:
+                await pace.yield_if_held(now)
             return None
         if not codec.is_unary:
             return await self._streams.call(call, codec, stream, header, body)
