@@ -45,6 +45,7 @@ class LoopThread:
         self._thread: threading.Thread | None = None
         self._is_closed = False
         self._must_keep_order = False  # whether calls must not start eagerly; see `schedule`
+        self._exit_work: Work[None] | None = None
 
     # Running coroutines
 
@@ -197,25 +198,28 @@ class LoopThread:
             return False
         with contextlib.suppress(RuntimeError):  # the loop may be closed at interpreter exit
             loop.call_soon_threadsafe(_stop_after, loop, last_work)
-        if self in _exit_work and self._thread is not None:
+        if self._exit_work is not None and self._thread is not None:
             _closing_threads.add(self._thread)
         return True
 
     def run_at_exit(self, make: Work[None]) -> None:
-        """Delay the exit of the program for a coroutine, or for the last one of `close_soon`."""
-        _exit_work[self] = make
+        """Run a coroutine when the program exits. After `close_soon`, the exit waits for the thread instead."""
+        if self._exit_work is None:
+            self._exit_work = make
+            _with_exit_work.add(self)
 
 
-_exit_work = weakref.WeakKeyDictionary[LoopThread, Work[None]]()
+_with_exit_work = weakref.WeakSet[LoopThread]()
 _closing_threads = weakref.WeakSet[threading.Thread]()
 
 
 @atexit.register
 def _run_exit_work() -> None:
     """Run the work of `LoopThread.run_at_exit`. The threads keep running, so later exit hooks can still use them."""
-    for loop_thread, make in list(_exit_work.items()):
+    for loop_thread in list(_with_exit_work):
+        assert loop_thread._exit_work is not None
         with contextlib.suppress(RpcError):  # it is closed, or belongs to the parent process
-            loop_thread.run(make)
+            loop_thread.run(loop_thread._exit_work)
     for thread in list(_closing_threads):
         thread.join()
 

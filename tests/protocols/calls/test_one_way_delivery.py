@@ -229,6 +229,17 @@ del stub
 gc.collect()
 print(flush=True)
 """,
+    "dropped in a cycle": """
+cycle = [rpcfw.blocking.connect(sys.argv[1]).stub(Mail)]
+cycle.append(cycle)
+cycle[0].ping()
+input()
+for number in range(50):
+    cycle[0].send(number)
+del cycle
+gc.collect()
+print(flush=True)
+""",
     "async": """
 async def main():
     global stub
