@@ -135,7 +135,8 @@ class NamingRegistry:
         if name:
             raise ValueError(
                 f"{url!r} is not a registry URL because it has a path; remove the path, "
-                "or use `rpcfw.naming.lookup(url, Interface)` to connect to a named server"
+                "or use `rpcfw.naming.lookup(url, Interface)` to connect to a named server "
+                "(`rpcfw.blocking.lookup` without asyncio)"
             )
         return cls(endpoints, timeout_s=timeout_s)
 

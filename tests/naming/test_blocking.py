@@ -89,7 +89,9 @@ def test_a_name_can_be_taken_over_and_removed(url, caplog):
 
 def test_a_wrong_target_is_rejected_with_the_fix(url):
     with pytest.raises(TypeError, match=r"use rpcfw\.naming\.bind\(\) for an async server"):
-        blocking.bind(f"{url}/a", rpcfw.serve(Worker()))
+        blocking.bind(f"{url}/a", rpcfw.serve(Worker()), interface=Worker)
+    with pytest.raises(TypeError, match=r"unexpected keyword argument 'timeout'; .*timeout_s"):
+        blocking.lookup(f"{url}/a", Worker, timeout=1)
     with (
         pytest.raises(ValueError, match="enter it first"),
         blocking.bind(f"{url}/a", blocking.serve(Worker())),

@@ -187,9 +187,8 @@ class Cluster(RetryableHandler):
         """Close all connections and stop watching the registry. Calls in progress fail with UNAVAILABLE."""
         self._closed = True
         self._silence.close()
-        leaving = list(
-            self._leaving.values()
-        )  # a task that is cancelled before it starts does not close its peer
+        # A task that is cancelled before it starts does not close its peer.
+        leaving = list(self._leaving.values())
         tasks = [*self._watch_tasks.values(), *self._leaving]
         if self._registry_check_task is not None:
             tasks.append(self._registry_check_task)

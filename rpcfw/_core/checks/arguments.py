@@ -103,7 +103,9 @@ def check_instance(value: object, name: str, kind: type, example: str) -> None:
 
 def explains_names(function: Callable[P, T]) -> Callable[P, T]:
     """Decorate a function so that the TypeError for an unknown keyword argument suggests the closest valid name."""
-    known = [name for name, p in signature_of(function).parameters.items() if p.kind is p.KEYWORD_ONLY]
+    parameters = signature_of(function).parameters
+    known = [name for name, p in parameters.items() if p.kind is p.KEYWORD_ONLY]
+    accepted = {*known, *(name for name, p in parameters.items() if p.kind is p.POSITIONAL_OR_KEYWORD)}
 
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -111,7 +113,7 @@ def explains_names(function: Callable[P, T]) -> Callable[P, T]:
             return function(*args, **kwargs)
         except TypeError:
             for name, value in kwargs.items():
-                if name not in known:
+                if name not in accepted:
                     fix = _keyword_fix(function, name, value, known)
                     raise TypeError(
                         f"{function.__name__}() got an unexpected keyword argument {name!r}; {fix}"
