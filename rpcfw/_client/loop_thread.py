@@ -199,6 +199,7 @@ class LoopThread:
         with contextlib.suppress(RuntimeError):  # the loop may be closed at interpreter exit
             loop.call_soon_threadsafe(_stop_after, loop, last_work)
         if self._exit_work is not None and self._thread is not None:
+            _with_exit_work.discard(self)
             _closing_threads.add(self._thread)
         return True
 

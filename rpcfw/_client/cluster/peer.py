@@ -121,9 +121,8 @@ class Peer:
         self._server_started_at = -math.inf
         self._resumed_at = -math.inf  # when this process resumed after a pause
         self._failing_since: float | None = None  # the first attempt since the last connection
-        self._farewell = (
-            ""  # the server's reason for the last graceful close, or empty if this client has closed
-        )
+        # The server's reason for the last graceful close, or empty if this client has closed.
+        self._farewell = ""
         self._wakeup: asyncio.Future[bool] | None = None
         self._connection_task: asyncio.Task[None] | None = None
 

@@ -36,6 +36,7 @@ class SenderPace:
         """Record a request, and return whether it is the first on its connection since a pause.
 
         Its caller may block next. The later requests of a burst share their writes, even if it covers many connections.
+        The native client inlines this method.
 
         Args:
             now: The loop time.

@@ -49,7 +49,10 @@ _BATCH_S = 0.005
 This keeps items flowing even if the producer never awaits.
 """
 _ALL_TURNS_S = 0.02
-"""Producers that never await share this time in each loop iteration, because another call waits for all of them."""
+"""The senders that yield in one loop iteration share this time, because another call waits for all of them.
+
+A producer that fills a whole batch within its turn starts a new interval of `_BATCH_S`.
+"""
 _MIN_TURN_S = 0.00025
 """However many producers there are, each may run for this long, so that its items stay batched."""
 # The size of the largest array header that `_flush` writes ("array 16").

@@ -46,12 +46,11 @@ class Delivery:
         self._pending = pending
         self.sent_at = -math.inf
         self.first_later_stream = self.given_up = 0
-        self._crossed_at = (
-            -math.inf
-        )  # when a GOAWAY frame was read while the request may have been on its way
+        # When a GOAWAY frame was read while the request may have been on its way.
+        self._crossed_at = -math.inf
 
     def record(self, now: float, next_stream: int) -> None:
-        """Note that a one-way request has been sent."""
+        """Note that a one-way request has been sent. `ClientRequests._send` inlines this for small requests."""
         self.sent_at = now
         self.first_later_stream = next_stream
         self.given_up = 0
