@@ -335,7 +335,7 @@ async def test_oauth_metadata_must_name_the_same_issuer(caplog):
 
 async def test_plain_http_beyond_loopback_must_be_allowed(monkeypatch):
     async with Provider() as provider:
-        monkeypatch.setattr(jwks, "_is_loopback", lambda host: False)
+        monkeypatch.setattr(jwks, "is_loopback", lambda host: False)
         with pytest.raises(ValueError, match="pass allow_http=True"):
             JwtTokens.of_jwks(f"{provider.url}/keys", issuer=None, audience="api")
         provider.tokens = JwtTokens.of_issuer(provider.url, audience="api", allow_http=True)
