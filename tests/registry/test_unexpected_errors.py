@@ -24,7 +24,7 @@ FAULTS = {
         "kubernetes.api.ApiServer.follow",
     ),
     "redis": ("redis://127.0.0.1:1", "redis.store.RedisServer.read"),
-    "zeroconf": ("zeroconf://", "zeroconf.ZeroconfRegistry._query"),
+    "zeroconf": ("zeroconf://", "zeroconf.discovery.Discovery._query"),
     "zookeeper": ("zookeeper://127.0.0.1:1", "zookeeper.watch.ZooKeeperFollower._refresh"),
 }
 
