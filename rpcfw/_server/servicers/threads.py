@@ -116,7 +116,7 @@ def _release_threads() -> None:
         thread.shutdown()
 
 
-# Exit hooks run in reverse order of registration. `_server/blocking.py` registers its hook later, so a `BlockingServer`
+# Exit hooks run in reverse order of registration. `ServerThread` registers its hook later, so a `BlockingServer`
 # closes before this hook releases the threads of its streams.
 with contextlib.suppress(RuntimeError):  # the interpreter is already exiting
     threading._register_atexit(_release_threads)  # type: ignore[attr-defined]  # as concurrent.futures does

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Self
 
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.endpoint import Endpoint
-from rpcfw._server.server_thread import ServerThread
+from rpcfw._server.blocking.thread import ServerThread
 
 if TYPE_CHECKING:
     from rpcfw._server.registration import ServiceRegistration
