@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from rpcfw._core.call import Call
 from rpcfw._core.results import context_of
 from rpcfw._core.text.logs import get_logger
-from rpcfw._protocols.dispatcher.pool_shares import PoolShare
+from rpcfw._protocols.dispatcher import PoolShare
 from rpcfw._server.processes.object_copy import PoolState
 from rpcfw._server.servicers.threads import ServicerPool
 from rpcfw._server.thread_pool import ThreadPool

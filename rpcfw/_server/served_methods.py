@@ -23,8 +23,7 @@ from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.response_changes import replay_guards
 from rpcfw._core.results import context_of
-from rpcfw._protocols.dispatcher import ServedMethod
-from rpcfw._protocols.dispatcher.pool_shares import PoolShare
+from rpcfw._protocols.dispatcher import PoolShare, ServedMethod
 from rpcfw._protocols.native.server.exchange import MethodTable
 from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
 from rpcfw._server.dependencies import dependency_handler, guard_handler

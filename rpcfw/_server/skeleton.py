@@ -22,7 +22,7 @@ from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._core.interface.guards import unguarded
 from rpcfw._core.interface.implementation.lineage import add_local_methods
 from rpcfw._core.interface.markers import Guard
-from rpcfw._protocols.dispatcher.pool_shares import PoolShare
+from rpcfw._protocols.dispatcher import PoolShare
 from rpcfw._server.dependencies import RESERVES_THREAD, dependency_handler
 from rpcfw._server.executors import Executors
 from rpcfw._server.offload import thread_handler, thread_stream_handler, thread_upload_handler, with_keywords

@@ -40,8 +40,7 @@ from rpcfw._core.reflection import Reflection
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.stub import Stub
-from rpcfw._protocols.dispatcher import ServedMethod
-from rpcfw._protocols.dispatcher.pool_shares import PoolShare
+from rpcfw._protocols.dispatcher import PoolShare, ServedMethod
 from rpcfw._protocols.native.server.exchange import MethodTable
 from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
 from rpcfw._server.dependencies import guard_handler
