@@ -1,6 +1,7 @@
 """Routers and connection pools use the fast path, and their calls go where they would go without it."""
 
 import asyncio
+import contextlib
 import random
 
 import pytest
@@ -13,6 +14,7 @@ from rpcfw.router import ByVersion, PreferZone
 from tests.client.cluster.fleet import Desk, Fleet, shares
 from tests.client.cluster.test_missing_methods import BOTH, New, Old, cluster
 from tests.support.virtual_time import virtual_time
+from tests.telemetry.conftest import Metrics
 
 POOL = {"options": ConnectionOptions(pool_size=2)}
 
@@ -120,3 +122,22 @@ async def test_a_routed_client_tries_a_node_without_the_method_only_once(scheme)
         router.offered.clear()
         assert [await stub.new(), await stub.new()] == [2, 2]
         assert router.offered == [[1, 2], [2], [2]]
+
+
+@pytest.mark.parametrize(("fails", "status"), [(False, "OK"), (True, "UNAVAILABLE")])
+@virtual_time
+async def test_metrics_record_the_duration_of_a_call(fails, status):
+    async with Fleet() as fleet:
+        metrics = Metrics()
+        client = await connected(fleet, observers=[metrics], retry=Retry(attempts=1))
+        for desk in fleet.desks.values():
+            desk.fails = fails
+        for _ in range(3):
+            for desk in fleet.desks.values():
+                desk.gate.clear()
+                asyncio.get_running_loop().call_later(0.1, desk.gate.set)
+            with contextlib.suppress(RpcError):
+                await client.stub(Desk).who()
+        name, labels = "rpc_client_call_duration_seconds", {"rpc_status_code": status}
+        assert metrics.value(f"{name}_count", **labels) == 3
+        assert metrics.value(f"{name}_sum", **labels) == pytest.approx(0.3)

@@ -14,7 +14,7 @@ import rpcfw
 from rpcfw import Call, Code, Handler, RpcError
 from rpcfw._client.cluster.events import EventKind
 from rpcfw._core.call_route import CallRoute
-from rpcfw.breaker import Breaker, ConsecutiveFailures, FailureRatio, State
+from rpcfw.breaker import Breaker, ConsecutiveFailures, FailureRatio, Recovery, State
 from rpcfw.detector import OutlierRules
 from rpcfw.router import ByTag
 from tests.client.cluster.fleet import Desk, Fleet, node_of, shares
@@ -163,6 +163,112 @@ async def test_a_breaker_of_one_method_leaves_the_others_alone() -> None:
     assert failed == 2
     assert sorted([await desk.other() for _ in range(4)]) == ["a", "a", "b", "b"]
     await fleet.close()
+
+
+def opens_for(open_s: float) -> Callable[[], Breaker]:
+    """Return a factory for breakers that open at the first failure, and close at the first successful probe."""
+    recovery = Recovery(open_s=open_s, max_open_s=open_s, successes_to_close=1)
+    return lambda: ConsecutiveFailures(1, recovery=recovery)
+
+
+async def failed_once(fleet: Fleet, **cluster: Any) -> Any:
+    """Start the server `a`, and return a stub whose first call to `who` has failed."""
+    await fleet.open("a")
+    desk = fleet.connect(cluster=cluster, retry=None).stub(Desk)
+    fleet.desks["a"].fails = True
+    with pytest.raises(RpcError, match="does badly"):
+        await desk.who()
+    fleet.desks["a"].fails = False
+    return desk
+
+
+async def broadcast_outcome(desk: Any) -> Any:
+    """Broadcast `who` to the only node, and return the result or the error."""
+    ((_, outcome),) = await desk.with_options(route=CallRoute(every=True)).who()
+    return outcome
+
+
+@pytest.mark.parametrize(
+    ("option", "subject"),
+    [("breaker", "the circuit breaker"), ("method_breaker", "the circuit breaker for tests.Desk/who")],
+)
+@virtual_time
+async def test_a_broadcast_reports_which_breaker_rejected_it_and_for_how_long(
+    option: str, subject: str
+) -> None:
+    async with Fleet() as fleet:
+        desk = await failed_once(fleet, **{option: opens_for(5)})
+        await asyncio.sleep(2)
+        error = await broadcast_outcome(desk)
+        assert error.message == f"mem://a: {subject} is open after recent failures; try again in 3.0 s"
+        assert (error.code, error.executed, error.endpoint) == (Code.UNAVAILABLE, False, "mem://a")
+        assert error.details == {"breaker": "open"}
+        assert error.names_nodes
+
+        await asyncio.sleep(4)
+        fleet.desks["a"].gate.clear()
+        probe = asyncio.create_task(desk.who())
+        await asyncio.sleep(0.1)
+        error = await broadcast_outcome(desk)
+        assert error.message == (
+            f"mem://a: {subject} is half-open after recent failures; "
+            "only trial calls are allowed until they succeed"
+        )
+        fleet.desks["a"].gate.set()
+        assert await probe == "a"
+
+
+@virtual_time
+async def test_a_call_that_its_methods_breaker_rejects_does_not_use_up_the_nodes_probe() -> None:
+    async with Fleet() as fleet:
+        desk = await failed_once(fleet, breaker=opens_for(1), method_breaker=opens_for(30))
+        await asyncio.sleep(2)
+        assert "for tests.Desk/who is open" in (await broadcast_outcome(desk)).message
+        assert await desk.other() == "a"
+
+
+@virtual_time
+async def test_calls_avoid_an_open_method_breaker_while_those_of_other_methods_are_closed() -> None:
+    async with Fleet() as fleet:
+        desk = await failed_once(fleet, method_breaker=opens_for(30))
+        assert await desk.other() == "a"
+        await fleet.open("b")
+        await asyncio.sleep(11)
+        assert await shares(desk, 4) == {"b": 4}
+
+
+@pytest.mark.parametrize("option", ["breaker", "method_breaker"])
+@virtual_time
+async def test_a_restarted_server_begins_with_closed_breakers(option: str) -> None:
+    async with Fleet() as fleet:
+        desk = await failed_once(fleet, **{option: opens_for(300)})
+        await fleet.crash("a")
+        await fleet.start("a")
+        await asyncio.sleep(3)
+        assert await desk.who() == "a"
+
+
+@virtual_time
+async def test_methods_beyond_the_limit_have_no_breaker(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rpcfw._client.cluster.node._MAX_METHOD_BREAKERS", 1)
+    async with Fleet() as fleet:
+        await fleet.open("a")
+        desk = fleet.connect(cluster={"method_breaker": opens_for(30)}, retry=None).stub(Desk)
+        await desk.other()
+        fleet.desks["a"].fails = True
+        for _ in range(2):
+            with pytest.raises(RpcError, match="does badly"):
+                await desk.who()
+
+
+@virtual_time
+async def test_an_unavailable_error_names_the_run_of_its_server() -> None:
+    async with Fleet() as fleet:
+        await fleet.open("a")
+        fleet.desks["a"].fails = True
+        with pytest.raises(RpcError, match="does badly") as caught:
+            await fleet.connect(retry=None).stub(Desk).who()
+        assert caught.value.details["instance"] == fleet.servers["a"].instance
 
 
 @virtual_time

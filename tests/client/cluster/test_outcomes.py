@@ -83,6 +83,9 @@ class Relay:
     async def watch(self, steps: str) -> None:
         await consume(self._stub.watch(steps))
 
+    async def fail(self, after_s: float) -> None:
+        await self._stub.get(after_s, "INTERNAL")
+
     def hang_sync(self) -> None:
         self._stub.get(FOREVER_S)
 
@@ -236,6 +239,63 @@ async def test_inherited_timeouts_of_a_relayed_stream(protocol, steps, inherited
         server = await caller.serve(Relay(caller.stub))
         relay = caller.connect(server, timeout_s=inherited_s).stub(Relay)
         assert await caller.after(caller.watch("start"), lambda _: relay.watch(steps)) == expected
+
+
+@both_protocols
+@pytest.mark.parametrize("usual_steps", ["item", "start item"])
+@virtual_time
+async def test_the_usual_duration_of_a_stream_is_the_time_until_it_starts(protocol, usual_steps):
+    async with calling(protocol) as caller:
+        server = await caller.serve(Relay(caller.stub))
+        relay = caller.connect(server, timeout_s=3.5 * USUAL_S).stub(Relay)
+        assert await caller.after(caller.watch(usual_steps), lambda _: relay.watch("hang")) == OVERDUE
+
+
+@pytest.mark.parametrize(("own_s", "inherited_s", "expected"), [(2, 1.1, FAILURE), (20, 6, OVERDUE)])
+@virtual_time
+async def test_a_relayed_stream_fails_after_half_of_its_own_timeout(own_s, inherited_s, expected):
+    async with calling("native") as caller:
+        server = await caller.serve(Relay(caller.stub.with_options(timeout_s=own_s)))
+        relay = caller.connect(server, timeout_s=inherited_s).stub(Relay)
+        assert await caller.after(caller.watch("start"), lambda _: relay.watch("hang")) == expected
+
+
+@pytest.mark.parametrize(("fails_after_s", "expected"), [(0.85, FAILURE), (0.95, OVERDUE)])
+@virtual_time
+async def test_only_an_error_in_the_last_tenth_of_an_inherited_timeout_counts_as_that_timeout(
+    fails_after_s, expected
+):
+    async with calling("native") as caller:
+        relay = caller.connect(await caller.serve(Relay(caller.stub)), timeout_s=1).stub(Relay)
+        assert await caller.lessons(lambda _: relay.fail(fails_after_s)) == expected
+
+
+@virtual_time
+async def test_a_download_that_has_started_lets_another_call_probe():
+    breaker = ConsecutiveFailures(2, recovery=Recovery(open_s=1, max_open_s=1, successes_to_close=1))
+    async with calling("native", breaker=lambda: breaker) as caller:
+        await caller.watch("start item")
+        breaker.open(caller.node.now(), "an outage")
+        await asyncio.sleep(2)
+        download = asyncio.create_task(caller.watch("start hang"))
+        await asyncio.sleep(2 * USUAL_S)
+        assert breaker.state(caller.node.now()) is State.HALF_OPEN
+        await caller.stub.get(0)
+        with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
+            await download
+        assert breaker.state(caller.node.now()) is State.CLOSED
+
+
+@virtual_time
+async def test_a_download_counts_as_one_successful_probe():
+    breaker = ConsecutiveFailures(2, recovery=Recovery(open_s=1, max_open_s=1, successes_to_close=2))
+    async with calling("native", breaker=lambda: breaker) as caller:
+        await caller.watch("start item")
+        breaker.open(caller.node.now(), "an outage")
+        await asyncio.sleep(2)
+        for state in (State.HALF_OPEN, State.CLOSED):
+            await caller.watch("start item")
+            assert breaker.state(caller.node.now()) is state
 
 
 @virtual_time
