@@ -238,3 +238,29 @@ def test_a_cluster_option_that_is_passed_to_connect_names_its_place(function: Ca
     for name in names - {"misses", "linger_s", "alias_values"}:
         with pytest.raises(TypeError, match=rf"use cluster=ClusterOptions\({name}=\.\.\.\)"):
             function(URL, **{name: None})
+
+
+def test_every_cluster_option_rejects_a_value_of_the_wrong_type_by_name() -> None:
+    names = {field.name for field in dataclasses.fields(rpcfw.ClusterOptions)}
+    for name in names - {"misses", "linger_s", "alias_values"}:
+        with pytest.raises(TypeError, match=rf"^{name}\b"):
+            options(**{name: "1"})
+
+
+@pytest.mark.parametrize(
+    ("names", "lowest", "too_low"),
+    [
+        (["heartbeat_s", "attempt_s", "max_backoff_s"], 0.001, 0),
+        (["wait_s", "stale_node_grace_s", "warm_up_s", "first_call_wait_s"], 0, -0.001),
+        (["max_missed_heartbeats", "subset"], 1, 0),
+    ],
+)
+def test_numeric_cluster_options_have_lower_limits(names: list[str], lowest: float, too_low: float) -> None:
+    for name in names:
+        assert getattr(options(**{name: lowest}), name) == lowest
+        with pytest.raises(ValueError, match=rf"^{name} must be .*, got {too_low}$"):
+            options(**{name: too_low})
+
+
+def test_the_former_names_of_cluster_options_set_the_new_ones() -> None:
+    assert options(misses=5, linger_s=7) == options(max_missed_heartbeats=5, stale_node_grace_s=7)

@@ -216,3 +216,21 @@ async def test_pins_and_routers_are_not_overridden(scheme):
             with pytest.raises(RpcError) as raised:
                 await rpcfw.with_options(stub, route=route).new()
             assert raised.value.code is Code.UNIMPLEMENTED
+
+
+@BOTH
+@virtual_time
+async def test_a_node_is_tried_once_for_a_missing_method_even_if_another_node_goes_down(scheme):
+    async def notes_about_missing_methods(stub):
+        route = CallRoute()
+        for _ in range(6):
+            route.tried.clear()
+            assert await rpcfw.with_options(stub, route=route).new() == 3
+        return sorted(note.what for note in route.notes if "lacks" in note.what)
+
+    async with cluster(scheme, Old, Old, New) as (nodes, stub):
+        expected = [f"{scheme}://127.0.0.1:{port} lacks tests.Shop/new" for port in (1, 2)]
+        assert await notes_about_missing_methods(stub) == expected
+        await nodes.servers[1].close()
+        await asyncio.sleep(1)
+        assert await notes_about_missing_methods(stub) == []

@@ -252,3 +252,44 @@ async def test_a_pinned_call_is_not_redirected() -> None:
         with pytest.raises(Redirect):
             await pinned.add(1)
         assert group.asked == ["a"]
+
+
+@virtual_time
+async def test_a_redirect_target_has_one_connection_which_closes_with_the_client() -> None:
+    async with Group("a", "b") as group:
+        async with group.connect("a", cluster={"redirect_to": lambda at: True}) as client:
+            assert [await client.stub(Ledger).add(1) for _ in range(3)] == ["b"] * 3
+            assert group.servers["b"].connections == 1
+        await asyncio.sleep(0.1)
+        assert group.servers["b"].connections == 0
+
+
+@virtual_time
+async def test_a_redirect_target_can_redirect_again_and_its_errors_name_it() -> None:
+    async with (
+        Group("a", "b", "c") as group,
+        group.connect("a", cluster={"redirect_to": lambda at: True}, retry=Retry(1)) as client,
+    ):
+        group.leaders["a"] = "b"
+        assert await client.stub(Ledger).add(1) == "c"
+        del group.leaders["c"]
+        with pytest.raises(RpcError, match="try another node") as caught:
+            await client.stub(Ledger).add(1)
+        assert caught.value.endpoint == "mem://c"
+
+
+@virtual_time
+async def test_a_client_connects_to_at_most_100_redirect_targets() -> None:
+    async with (
+        Group("a", "b") as group,
+        group.connect("a", cluster={"redirect_to": lambda at: True}, retry=Retry(1)) as client,
+    ):
+        ledger = client.stub(Ledger)
+        assert await ledger.add(1) == "b"
+        for number in range(2, 102):
+            group.leaders["a"] = f"absent{number}"
+            with pytest.raises(RpcError) as caught:
+                await ledger.add(1)
+            assert ("too many redirect targets" in str(caught.value)) == (number > 100)
+        group.leaders["a"] = "b"
+        assert await ledger.add(1) == "b"
