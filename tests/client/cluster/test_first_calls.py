@@ -87,6 +87,19 @@ def test_a_node_with_weight_0_does_not_limit_the_wait_and_health_costs_no_round_
     assert simulate(scenario, 1) == 3  # TCP, the handshake and the call
 
 
+def test_a_node_with_weight_0_does_not_prolong_the_wait_once_another_is_ready():
+    async def scenario(simulation):
+        await start(simulation, "idle", 0.0001)
+        await start(simulation, "a", 0.0005)
+        await start(simulation, "silent")
+        simulation.partition(CLIENT, "silent")
+        began_s = simulation.elapsed_s
+        assert await first_call(simulation, url("idle", "weight=0"), url("a"), url("silent")) == "a"
+        return simulation.elapsed_s - began_s
+
+    assert simulate(scenario, 1) == pytest.approx(0.1, abs=0.01)
+
+
 def test_a_computation_does_not_use_up_the_wait():
     async def scenario(simulation):
         await start(simulation, "near")

@@ -30,3 +30,13 @@ def test_changes_add_up_to_the_subset_of_the_current_list(size):
             group = [address for address, entry in listed.items() if entry.priority == priority]
             expected = {listed[address] for address in subset(group, "client", size or 100)}
             assert {entry for entry in used.values() if entry and entry.priority == priority} == expected
+
+
+def test_a_server_that_a_rule_has_added_to_the_subset_does_not_rejoin_it_after_leaving_the_registry():
+    listed = frozenset(entry for entry in ENTRIES if entry.version == "0")
+    membership = Membership("client", 1)
+    used = membership.update(listed)
+    needed = next(entry for entry in ENTRIES if entry in listed and entry not in used.values())
+    assert membership.extend([needed]) == {needed.endpoint.address: needed}
+    assert membership.update(listed - {needed}) == {needed.endpoint.address: None}
+    assert membership.update(listed) == {}

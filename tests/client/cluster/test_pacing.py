@@ -1,18 +1,22 @@
 """A client of a large service connects at a bounded rate, and its calls do not suffer from that."""
 
 import asyncio
+import contextlib
 import json
 
 import pytest
 
 import rpcfw
 from rpcfw._client.cluster import known_nodes, pacing
+from rpcfw.breaker import ConsecutiveFailures
 from rpcfw.config import TrafficRules
 from rpcfw.middleware import Broadcast
 from rpcfw.registry import StaticRegistry
 from rpcfw.router import ByTag
 from rpcfw.transport import MemoryTransport
 from tests.client.cluster.fleet import Desk
+from tests.client.cluster.listing import Listing, entry
+from tests.client.cluster.test_client_cleanup import wakeups_within
 from tests.support.virtual_time import virtual_time
 
 URLS = [f"mem://n{number}" for number in range(100)]
@@ -228,3 +232,75 @@ async def test_a_node_that_is_removed_while_it_is_queued_never_connects():
         pool.update([])
         await asyncio.sleep(10)
         assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("rpcfw peer")]
+
+
+@virtual_time
+async def test_nodes_that_join_later_also_connect_at_the_bounded_rate():
+    network, registry = Network(), Listing()
+    async with rpcfw.connect(registry, transports={"mem": network}) as client:
+        client.watch(Desk)
+        await asyncio.sleep(10)
+        registry.publish(*(entry(f"n{number}") for number in range(30)))
+        await asyncio.sleep(0.01)
+        assert len(network.attempts) == 4
+
+
+class DistantNetwork(Network):
+    async def connect(self, endpoint, receiver):
+        await asyncio.sleep(0.8)
+        return await super().connect(endpoint, receiver)
+
+
+@virtual_time
+async def test_a_broadcast_waits_for_the_attempts_that_left_the_queue_last():
+    network, urls = DistantNetwork(), URLS[:24]  # the queue is empty after 1 s
+    options = {"middleware": [Broadcast(result="all")], "cluster": rpcfw.ClusterOptions(wait_s=1.2)}
+    async with network.serve(urls), network.client(urls, **options) as client:
+        assert await client.stub(Desk).who() == dict.fromkeys(urls, "a")
+
+
+@pytest.mark.parametrize(
+    ("situation", "attempts_per_s"),
+    [
+        ("no call", 4),
+        ("a call waits", 20),
+        ("the breaker is open", 20),
+        ("a call waits for a second node", 4),
+    ],
+)
+@virtual_time
+async def test_retries_are_only_faster_while_calls_have_no_node(situation, attempts_per_s):
+    network = Network()
+    cluster = rpcfw.ClusterOptions(breaker=lambda: ConsecutiveFailures(1))
+    async with contextlib.AsyncExitStack() as stack:
+        if situation == "a call waits for a second node":
+            await stack.enter_async_context(network.serve(URLS[0]))
+        client = await stack.enter_async_context(network.client(URLS[:20], cluster=cluster))
+        client.watch(Desk)
+        await asyncio.sleep(2)
+        if situation == "the breaker is open":
+            with pytest.raises(rpcfw.RpcError, match="no server is reachable"):
+                await client.stub(Desk).who()
+        network.attempts.clear()
+        if situation.startswith("a call waits"):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(client.ready(Desk, nodes=2), 2)
+        else:
+            await asyncio.sleep(2)
+        assert len(network.attempts) == pytest.approx(2 * attempts_per_s, rel=0.25)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "open_for_s"),
+    [(100, 0.01), (20, 2), (20, 40)],
+    ids=["first attempts", "retries", "late retries"],
+)
+@virtual_time
+async def test_closing_the_client_drops_the_queued_attempts(nodes, open_for_s):
+    network = Network()
+    async with network.client(URLS[:nodes]) as client:
+        client.watch(Desk)
+        await asyncio.sleep(open_for_s)
+    network.attempts.clear()
+    assert await wakeups_within(60) == 0
+    assert not network.attempts

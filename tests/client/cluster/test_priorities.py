@@ -6,16 +6,20 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
+import pytest
+
 import rpcfw
 from examples.ports import free_port
 from rpcfw import Client, ClusterOptions, Endpoint
 from rpcfw._client.cluster.events import EventKind
 from rpcfw.middleware import Broadcast
 from rpcfw.registry import MemoryRegistry, MemoryStore, Registration
-from tests.client.cluster.fleet import Desk
+from tests.client.cluster.fleet import Desk, Fleet
+from tests.client.cluster.simulated import Named, on_client, start, url
 from tests.registry.name_server import own_name_server
 from tests.registry.servers import Relay
 from tests.support.harness import until
+from tests.support.virtual_time import virtual_time
 
 PATIENCE_S = 20.0
 
@@ -78,12 +82,41 @@ async def test_the_first_call_waits_for_the_preferred_server_though_another_is_t
         await relay.cut()
 
 
+async def test_the_first_call_waits_for_a_distant_preferred_server_although_another_one_is_down(simulation):
+    await start(simulation, "preferred", 0.1)
+    await start(simulation, "standby")
+
+    async def program():
+        priorities = {url("preferred"): 1, "tcp://standby:1": 1, url("standby"): 2}
+        registry = Ranked(*((Endpoint.parse(address), priority) for address, priority in priorities.items()))
+        async with rpcfw.connect(registry) as client:
+            return await client.stub(Named).name()
+
+    assert await on_client(simulation, program) == "preferred"
+
+
 async def test_a_broadcast_goes_to_the_servers_that_take_calls() -> None:
     async with rpcfw.serve(Desk("a")) as a, rpcfw.serve(Desk("b")) as b, rpcfw.serve(Desk("spare")) as spare:
         registry = Ranked((a.endpoint, 1), (b.endpoint, 1), (spare.endpoint, 2))
         async with rpcfw.connect(registry, middleware=[Broadcast(result="all")]) as client:
             answers: Any = await client.stub(Desk).who()
             assert sorted(answers.values()) == ["a", "b"]
+
+
+@virtual_time
+async def test_a_broadcast_only_moves_to_the_next_priority_if_that_is_reachable():
+    registry = Ranked((Endpoint("mem", "preferred"), 1), (Endpoint("mem", "spare"), 2))
+    async with (
+        Fleet() as fleet,
+        rpcfw.connect(
+            registry, transports=fleet.harness.transports, middleware=[Broadcast(result="all")]
+        ) as client,
+    ):
+        with pytest.raises(rpcfw.RpcError, match="failed at 1 of 1 nodes: mem://preferred"):
+            await client.stub(Desk).who()
+        await fleet.start("spare")
+        await asyncio.sleep(1)
+        assert await client.stub(Desk).who() == {"mem://spare": "spare"}
 
 
 async def test_a_subset_holds_servers_of_each_priority() -> None:

@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 import rpcfw
+from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.membership import MAX_REPLACED
 from rpcfw.balancer import ConsistentHash, IpHash, RoundRobin, by_metadata
 from rpcfw.health import Status
@@ -133,3 +134,31 @@ async def test_hashing_within_a_subset_gets_one_warning(balancer, cluster, warni
         await fleet.open("a", "b", "c")
         await shares(fleet.connect(balancer=balancer, cluster=cluster).stub(Desk), 5)
     assert len([message for message in caplog.messages if "subset" in message]) == warnings
+
+
+@virtual_time
+async def test_a_zone_becomes_too_small_if_servers_outside_the_subset_leave():
+    local = set(NAMES[:6])
+    async with Fleet() as fleet:
+        await fleet.start(*NAMES)
+        await fleet.enlist(*NAMES[:6], zone="eu")
+        await fleet.enlist(*NAMES[6:], zone="us")
+        stub = fleet.connect(cluster={"subset": 2, "routers": [PreferZone("eu", min_nodes=5)]}).stub(Desk)
+        used = set(await shares(stub, 8))
+        assert used < local
+        await fleet.unlist(*sorted(local - used))
+        await asyncio.sleep(0.1)
+        assert set(await shares(stub, 8)) - local
+
+
+@virtual_time
+async def test_a_dropped_replacement_is_reported_as_outside_the_subset():
+    async with Fleet() as fleet:
+        await fleet.open("a", "b")
+        name = await fleet.connect(cluster={"subset": 1, "stale_node_grace_s": 0}).stub(Desk).who()
+        await fleet.crash(name)
+        await asyncio.sleep(1)
+        await fleet.start(name)
+        await asyncio.sleep(1)
+        removals = [event.reason for event in fleet.events if event.kind is EventKind.REMOVED]
+        assert removals == ["no longer in the subset"]
