@@ -248,3 +248,9 @@ def test_outside_a_handler_the_caller_is_the_host(monkeypatch) -> None:
         homes.add(IpHash().pick(nodes, PLAIN))
     assert len(homes) > 15
     assert len({IpHash(own="10.0.0.7").pick(nodes, PLAIN) for _ in range(10)}) == 1
+
+
+def test_peers_without_a_port_are_not_shortened() -> None:
+    nodes, balancer = many(50), IpHash(rng=random.Random(1))
+    peers = [f"mem:worker-{number}" for number in range(20)]
+    assert len({while_serving(peer, {}, lambda: balancer.pick(nodes, PLAIN)) for peer in peers}) > 5

@@ -125,7 +125,6 @@ def test_weights_are_ignored_if_all_are_0(make: Make) -> None:
         assert len(picked) == 3
 
 
-@pytest.mark.slow_cases
 @pytest.mark.usefixtures("small_heap")
 def test_removed_nodes_are_freed(make: Make) -> None:
     clock = Clock()
@@ -141,7 +140,6 @@ def test_removed_nodes_are_freed(make: Make) -> None:
     assert gone() is None
 
 
-@pytest.mark.slow_cases
 @pytest.mark.usefixtures("small_heap")
 def test_balancer_state_is_bounded_while_nodes_change_at_each_call(make: Make) -> None:
     clock = Clock()

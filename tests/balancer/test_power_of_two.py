@@ -215,3 +215,14 @@ def test_a_node_list_filtered_for_one_call_evicts_no_cached_state() -> None:
     assert balancer._pairs is kept
     tally(balancer, others := seen(clock, *[0.01] * 3), 200)
     assert {node for one, two, *_ in balancer._pairs for node in (one, two)} == set(others)
+
+
+@pytest.mark.parametrize(("has_own_clock", "picked"), [(True, "a"), (False, "b")])
+def test_the_clock_of_a_client_only_replaces_the_default(has_own_clock: bool, picked: str) -> None:
+    clock = Clock()
+    fast, _ = nodes = seen(clock, 0.001, 0.1)
+    clock.now += 1
+    fast.statistics.succeeded(clock.now, 0.001)
+    balancer = PowerOfTwo(clock=clock if has_own_clock else None)
+    balancer.use_clock(Clock(clock.now + 2.5))  # by this clock, the slow node is due for a forced pick
+    assert tally(balancer, nodes, 1) == {picked: 1}

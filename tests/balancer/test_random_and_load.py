@@ -182,3 +182,23 @@ def test_invalid_heartbeat_values_attract_no_calls(told: dict[str, float]) -> No
 def test_an_impossible_lag_is_rejected() -> None:
     with pytest.raises(ValueError, match="lag_s must be a positive number, got 0"):
         LeastLoaded(lag_s=0)
+
+
+def test_least_in_flight_picks_the_least_busy_node_if_all_weights_are_0() -> None:
+    nodes = fleet(0, 0)
+    nodes[0].in_flight = 1
+    assert tally(LeastInFlight(rng=random.Random(1)), nodes, 20) == {"b": 20}
+
+
+@pytest.mark.parametrize(
+    ("in_flight", "report"), [(0, {"running": 5}), (2, {"running": 3}), (0, {"running": 3, "lag_s": 0.003})]
+)
+def test_own_calls_and_lag_add_to_the_reported_load(in_flight: int, report: dict[str, float]) -> None:
+    busier, other = nodes = fleet(100, 100)
+    busier.in_flight, busier.reported = in_flight, report
+    other.reported = {"running": 4}
+    assert tally(LeastLoaded(rng=random.Random(1)), nodes, 20) == {"b": 20}
+
+
+def test_least_loaded_skips_many_nodes_of_weight_0() -> None:
+    assert tally(LeastLoaded(rng=random.Random(1)), fleet(0, 0, 100, 0), 100) == {"c": 100}

@@ -134,3 +134,24 @@ def test_round_robin_keeps_its_place_if_the_list_changes_in_the_middle_of_a_roun
     new_list = [*nodes]
     order += [balancer.pick(new_list, PLAIN) for _ in range(40 - picks)]
     assert order == nodes * 10
+
+
+def test_a_node_catches_up_on_a_few_missed_turns_after_a_short_absence() -> None:
+    balancer, nodes = RoundRobin(), fleet(100, 100, 100)
+    tally(balancer, nodes, 3)
+    tally(balancer, nodes[:2], 6)
+    assert names(balancer.pick(nodes, PLAIN) for _ in range(6)) == "c c c a b c"
+
+
+def test_a_node_catches_up_on_at_most_four_turns() -> None:
+    balancer, nodes = RoundRobin(), fleet(100, 100, 100)
+    tally(balancer, nodes, 3)
+    for _ in range(20):
+        balancer.pick(nodes[:2], PLAIN)  # a new list each time, as from a router
+    assert names(balancer.pick(nodes, PLAIN) for _ in range(7)) == "c c c c a b c"
+
+
+def test_the_turn_of_an_unreachable_node_goes_to_the_others_in_rotation() -> None:
+    balancer, nodes = RoundRobin(), fleet(100, 100, 100)
+    nodes[0].available = False
+    assert names(balancer.pick(nodes, PLAIN) for _ in range(6)) == "b c b c b c"

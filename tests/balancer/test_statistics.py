@@ -151,3 +151,21 @@ def test_pairs_are_drawn_alike_by_both_cores(count: int) -> None:
         assert core.pair_of(nodes, drawn) == core.plain.pair_of(nodes, drawn)
     with pytest.raises(IndexError):
         core.pair_of([], 0)
+
+
+def test_raising_the_latency_never_lowers_it() -> None:
+    statistics = Statistics()
+    statistics.succeeded(100.0, 0.5)
+    statistics.raise_latency(100.0, 0.1)
+    assert statistics.latency_s(100.0) == 0.5
+    statistics.raise_latency(105.0, 0.1)
+    assert statistics.latency_s(105.0) == 0.1
+
+
+def test_forgetting_empties_the_whole_window() -> None:
+    statistics = Statistics()
+    for now in (100.0, 110.0, 120.0):
+        statistics.succeeded(now, 0.5)
+        statistics.failed(now, 0.5)
+    statistics.forget()
+    assert statistics.window(120.0) == (0, 0, 0.0)

@@ -313,3 +313,16 @@ def test_a_breaker_that_has_closed_again_ignores_calls_from_before_it_opened(mak
     for ticket in [*old_calls, slow_probe]:
         breaker.leave(3.0, ticket, True)
     assert breaker.state(3.0) is State.CLOSED
+
+
+@pytest.mark.parametrize("make", OPENING)
+def test_the_last_probe_is_ignored_if_earlier_ones_have_closed_the_breaker(make: Make) -> None:
+    breaker = make()
+    break_it(breaker, 0.0)
+    breaker.leave(3.0, breaker.enter(3.0), False)
+    second, last = breaker.enter(3.0), breaker.enter(3.0)
+    breaker.leave(3.0, second, False)
+    breaker.leave(3.0, last, True)
+    for failed in (True, True, False):  # too few to open any of these breakers
+        breaker.leave(3.0, breaker.enter(3.0), failed)
+    assert breaker.state(3.0) is State.CLOSED

@@ -285,3 +285,35 @@ def test_invalid_options_are_rejected_with_their_value(make: Callable[[], object
 
 def test_a_longer_window_of_calls_than_are_needed_to_judge_is_fine() -> None:
     FailureRatio(last=20, min_calls=20)
+
+
+def test_throttling_is_reported_once_when_it_starts_and_once_when_it_ends() -> None:
+    breaker = AdaptiveThrottle()
+    changes: list[tuple[State, State, str]] = []
+    breaker.on_change(lambda *change: changes.append(change))
+    feed(breaker, "+" * 5 + "-" * 15)
+    for now in (0.0, 1.0, 2.0, 10.0, 11.0):
+        breaker.enter(now)
+    assert changes == [
+        (State.CLOSED, State.HALF_OPEN, "5 of 20 recent calls were accepted; rejecting 48% of calls"),
+        (State.HALF_OPEN, State.CLOSED, "0 of 0 recent calls were accepted; rejecting 0% of calls"),
+    ]
+
+
+def test_the_same_seed_throttles_the_same_calls() -> None:
+    def tickets() -> list[int]:
+        breaker = AdaptiveThrottle(rng=random.Random(1))
+        feed(breaker, "+" * 200 + "-" * 200)
+        for _ in range(400):
+            breaker.leave(0.0, 1, True)
+        return [breaker.enter(0.0) for _ in range(100)]
+
+    assert tickets() == tickets()
+
+
+def test_successes_are_only_needed_during_a_streak_of_failures() -> None:
+    breaker = ConsecutiveFailures(3)
+    feed(breaker, "-")
+    assert breaker.needs_successes
+    feed(breaker, "+")
+    assert not breaker.needs_successes

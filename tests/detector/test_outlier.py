@@ -415,3 +415,20 @@ def test_a_broken_node_fails_a_bounded_number_of_calls_in_ten_minutes() -> None:
 def test_invalid_options_are_rejected_with_their_value(make: Callable[[], object], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()
+
+
+def test_the_next_sweep_is_due_when_the_first_ejection_ends() -> None:
+    outlier = fleet(4, OutlierRules(interval_s=100))
+    fail(outlier, "a", 1.0)
+    fail(outlier, "b", 5.0)
+    assert outlier.next_look() == 31.0
+
+
+def test_calls_from_before_an_ejection_do_not_count_as_a_healthy_interval() -> None:
+    outlier = fleet(2, OutlierRules(interval_s=100))
+    outlier.succeeded("a", 1.0, 0.001)
+    fail(outlier, "a", 1.0)
+    outlier.sweep(100.0)
+    again = fail(outlier, "a", 100.0)
+    assert again is not None
+    assert again.until == 160.0

@@ -179,3 +179,19 @@ def test_it_remembers_no_more_than_its_window() -> None:
 def test_invalid_options_are_rejected_with_their_value(make: Callable[[], object], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()
+
+
+def test_each_heartbeat_updates_the_mean_and_deviation_of_the_window() -> None:
+    rng = random.Random(1)
+    intervals = [rng.uniform(0.5, 1.5) for _ in range(12)]
+    for count in range(len(intervals)):
+        kept = [0.75, 1.25, *intervals[:count]][-5:]
+        expected_s = statistics.fmean(kept) + EIGHT * statistics.pstdev(kept)
+        assert patience_s(bare(window=5), intervals[:count]) == pytest.approx(expected_s, abs=1e-4)
+
+
+def test_phi_is_0_before_the_first_heartbeat_and_at_each_heartbeat() -> None:
+    detector = bare()
+    assert detector.phi(100.0) == 0
+    detector.heartbeat(100.0)
+    assert detector.phi(100.0) == 0
