@@ -11,7 +11,10 @@ from rpcfw.balancer import RoundRobin
 from rpcfw.breaker import ConsecutiveFailures
 from rpcfw.detector import PhiAccrual
 from rpcfw.testing import simulate
+from tests.client.cluster.fleet import Desk
+from tests.client.cluster.scripted_server import Network, ScriptedServer
 from tests.client.cluster.simulated import Named, compute, on_client, start, start_three, url
+from tests.support.virtual_time import virtual_time
 
 
 def events_of(program, **options):
@@ -99,3 +102,16 @@ def test_a_timeout_counts_against_a_server_unless_the_client_took_most_of_the_ti
         assert {error.code for error in await calls} == {rpcfw.Code.DEADLINE_EXCEEDED}
 
     assert {kind for kind, _ in events_of(program, breaker=ConsecutiveFailures)} == expected
+
+
+@virtual_time
+async def test_a_computation_only_excuses_a_timeout_for_the_part_after_the_call_began():
+    server, loop = ScriptedServer(), asyncio.get_running_loop()
+    server.answers_calls = False
+    async with Network(server).client() as client:
+        await client.ready(Desk)
+        loop.jump(10)
+        loop.call_soon(loop.jump, 0.1)
+        with pytest.raises(rpcfw.RpcError, match="DEADLINE_EXCEEDED"):
+            await rpcfw.with_options(client.stub(Desk), timeout_s=2).who()
+        assert client.nodes[0].statistics.failures == 1
