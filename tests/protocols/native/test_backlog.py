@@ -2,17 +2,20 @@
 
 import asyncio
 import contextlib
+import contextvars
 import random
 
 import pytest
 
 import rpcfw
 from rpcfw import ConnectionLimits, ConnectionOptions, RpcError
+from rpcfw._core.endpoint import LOCAL_URL
 from rpcfw.middleware import RateLimit
+from rpcfw.transport import MemoryTransport
 from tests.protocols.native.one_way import Mail, count_lost
 from tests.seed import seeded_rng
 from tests.support.harness import Harness, limits, until
-from tests.support.virtual_time import virtual_time
+from tests.support.virtual_time import now, virtual_time
 
 FEW_STREAMS = limits(connection=ConnectionLimits(max_streams=4))
 FEW_RUNNING = limits(max_running=4)
@@ -149,6 +152,16 @@ async def test_the_backlog_uses_at_most_a_quarter_of_the_budget(caplog):
     assert "increase max_memory_bytes" in caplog.messages[0]
 
 
+@virtual_time
+async def test_a_burst_that_has_run_leaves_its_memory_to_the_next(caplog):
+    async with mailing(limits(max_running=1, max_memory_bytes=400_000)) as (mail, stub, _, _):
+        for _ in range(3):
+            for _ in range(10):
+                await stub.send(0, 1, bytes(9000))
+            await asyncio.sleep(11)
+    assert (len(mail.finished), count_lost(caplog)) == (30, 0)
+
+
 @pytest.mark.parametrize(("grace_s", "finished"), [(20, 20), (2.5, 8)])
 @virtual_time
 async def test_shutdown_runs_the_backlog_within_its_grace_period(grace_s, finished, caplog):
@@ -157,7 +170,77 @@ async def test_shutdown_runs_the_backlog_within_its_grace_period(grace_s, finish
             await stub.send(number, 1)
         await client.close()
         await server.drain(grace_s)
+        assert now() < grace_s + 0.1
+        assert server.connections == 0
     assert (len(mail.finished), count_lost(caplog)) == (finished, 20 - finished)
+
+
+region = contextvars.ContextVar("region", default="")
+
+
+@rpcfw.service("tests.one_way.Tally")
+class Tally:
+    def __init__(self):
+        self.regions = []
+
+    @rpcfw.method(oneway=True)
+    async def add(self) -> None:
+        self.regions.append(region.get())
+        region.set("set by a call")
+
+
+@virtual_time
+async def test_waiting_requests_see_the_context_variables_of_the_server():
+    harness, tally = Harness("mem"), Tally()
+    region.set("eu")
+    server = await harness.serve(Mail(), tally, limits=limits(max_running=1))
+    region.set("set by the client")
+    client = harness.connect(server)
+    await client.stub(Tally).add()
+    await client.stub(Mail).send(0, 1)
+    for _ in range(3):
+        await client.stub(Tally).add()
+    await asyncio.sleep(2)
+    assert tally.regions == ["eu"] * 4
+    await harness.close()
+
+
+@virtual_time
+async def test_a_waiting_request_is_rejected_in_the_context_of_the_server(caplog):
+    regions = []
+
+    def note_region(record):
+        regions.append(region.get())
+        return True
+
+    caplog.handler.addFilter(note_region)
+    region.set("eu")
+    try:
+        async with mailing(limits(max_running=1)) as (_, stub, _, _):
+            region.set("set by the client")
+            await stub.send(0, 1)
+            await stub.send(-1)
+            await asyncio.sleep(2)
+    finally:
+        caplog.handler.removeFilter(note_region)
+    assert regions == ["eu"]
+
+
+@pytest.mark.parametrize("url", ["mem://public", LOCAL_URL])
+@virtual_time
+async def test_shutdown_ends_as_soon_as_the_backlog_has_run(url):
+    tally, transports = Tally(), {"mem": MemoryTransport()}
+    limit = limits(max_running=1)
+    server = rpcfw.serve(Mail(), tally, listen="mem://public", transports=transports, limits=limit)
+    server._local_transport = transports["mem"]  # as for an application with transactions, which calls itself
+    async with server:
+        async with rpcfw.connect(url, transports=transports) as client:
+            await client.stub(Mail).send(0, 1)
+            for _ in range(300):
+                await client.stub(Tally).add()
+        await server.drain(20)
+    assert len(tally.regions) == 300
+    assert now() < 2
 
 
 @rpcfw.service("tests.one_way.Office")

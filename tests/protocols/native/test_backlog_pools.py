@@ -11,7 +11,7 @@ import rpcfw
 import rpcfw.testing
 from rpcfw import ConnectionLimits, RpcError, blocking
 from rpcfw._protocols.dispatcher.pool_shares import PoolShare
-from tests.protocols.native.one_way import block, count_lost
+from tests.protocols.native.one_way import Mail, block, count_lost
 from tests.seed import seeded_rng
 from tests.support.harness import Harness, limits, until
 
@@ -311,3 +311,49 @@ def test_the_calls_of_a_client_that_still_awaits_the_method_do_not_keep_a_worker
         return ledger.entries
 
     assert rpcfw.testing.run(scenario) == 12
+
+
+def test_each_burst_begins_with_one_call_per_worker_and_speeds_up_while_more_arrive():
+    async def scenario():
+        harness, bursts = Harness("mem"), []
+        limit = limits(threads=2, connection=ConnectionLimits(max_streams=20))
+        server = await harness.serve(Ledger(), Mail(), limits=limit)
+        client = harness.connect(server)
+        for _ in range(2):
+            for number in range(20):  # so that all of the following calls wait
+                await client.stub(Mail).send(number, 0.5)
+            running = []
+            for _ in range(12):
+                for _ in range(15):
+                    await client.stub(Ledger).add()
+                await asyncio.sleep(1)
+                running.append(server.running)
+            bursts.append((running[0], running[-1]))
+            await asyncio.sleep(20)
+        await harness.close()
+        return bursts
+
+    assert rpcfw.testing.run(scenario) == [(2, 16), (2, 16)]
+
+
+@pytest.mark.parametrize(("grace_s", "entries"), [(20, 2), (0.2, 0)])
+def test_a_request_that_waits_for_the_worker_of_another_connection_runs_or_is_reported(
+    grace_s, entries, caplog
+):
+    async def scenario():
+        harness, ledger = Harness("mem"), Ledger()
+        limit = limits(threads=1, connection=ConnectionLimits(max_streams=1))
+        server = await harness.serve(ledger, Mail(), limits=limit)
+        for wait_s in (1, 1.2):
+            client = harness.connect(server)
+            await client.stub(Mail).send(0, wait_s)
+            await client.stub(Ledger).add()
+        await asyncio.sleep(1.5)
+        await server.drain(grace_s)
+        await asyncio.sleep(1)
+        await harness.close()
+        return ledger.entries
+
+    assert rpcfw.testing.run(scenario) == entries
+    assert count_lost(caplog) == 2 - entries
+    assert not [record for record in caplog.records if record.exc_info]
