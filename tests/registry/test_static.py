@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Sequence
 
 import pytest
@@ -151,3 +152,16 @@ def test_an_address_after_the_options_is_rejected(addresses: str) -> None:
 async def test_a_label_can_contain_commas_and_addresses(value: str) -> None:
     snapshot = await anext(open_registry(f"static://10.0.0.1:7000,10.0.0.2:7000?note={value}").watch("any"))
     assert [entry.endpoint.labels["note"] for entry in snapshot] == [value.replace("%2C", ",")] * 2
+
+
+async def test_the_last_scheme_of_a_url_applies() -> None:
+    registry = open_registry("static://10.0.0.1:7000?scheme=udp&scheme=tls")
+    assert await urls(registry, "shop.Orders") == ["tls://10.0.0.1:7000"]
+
+
+async def test_services_that_are_no_longer_watched_use_no_memory() -> None:
+    registry = StaticRegistry(["tcp://10.0.0.1:7000"])
+    watch = registry.watch("shop.Orders")
+    snapshot = weakref.ref(await anext(watch))
+    await watch.aclose()
+    assert snapshot() is None

@@ -292,3 +292,33 @@ def test_endpoints_that_are_not_interchangeable_are_all_listed(
 def test_a_remote_wildcard_listener_is_never_listed_at_a_local_address(cache, query, source, is_listed):
     announce(cache, [f"tcp://127.0.0.1:7000{query}"], source)
     assert bool(listed(cache)) == is_listed
+
+
+def test_of_two_duplicates_with_the_same_start_time_the_last_to_arrive_counts(
+    cache: RegistrationCache,
+) -> None:
+    for weight in range(1, 9):
+        cache.update({f"label-{weight}": said(registration(weight=weight))}, 100.0)
+        assert cache.of("shop.Orders") == {registration(weight=weight)}
+
+
+def test_a_renewal_can_change_the_ttl(cache: RegistrationCache) -> None:
+    cache.update({"one": said(registration(), ttl_s=15)}, 100.0)
+    cache.update({"one": said(registration(), ttl_s=60)}, 100.0)
+    cache.update({"one": Announcement(Parts(addresses=(HERE,)))}, 110.0)
+    assert cache.next_expiry() == 170.0
+
+
+def test_a_goodbye_discards_an_incomplete_registration(cache: RegistrationCache) -> None:
+    cache.update({"one": said(registration(), addresses=())}, 100.0)
+    cache.update({"one": Announcement(goodbye=True)}, 100.0)
+    assert cache.update({"one": Announcement(Parts(addresses=(HERE,)))}, 100.0) == set()
+
+
+def test_an_invalid_update_removes_the_registration_and_is_logged_once(cache, caplog):
+    cache.update({"one": said(registration())}, 100.0)
+    invalid = said(registration(), addresses=(ipaddress.ip_address("224.0.0.1"),))
+    assert [cache.update({"one": invalid}, 100.0) for _ in range(2)] == [{"shop.Orders"}, set()]
+    assert caplog.messages == [
+        "ignoring invalid announcement 'one': 224.0.0.1 is not a valid server address on this network"
+    ]
