@@ -155,3 +155,10 @@ def test_the_turn_of_an_unreachable_node_goes_to_the_others_in_rotation() -> Non
     balancer, nodes = RoundRobin(), fleet(100, 100, 100)
     nodes[0].available = False
     assert names(balancer.pick(nodes, PLAIN) for _ in range(6)) == "b c b c b c"
+
+
+def test_a_node_that_was_only_used_alone_catches_up_with_a_long_rotation() -> None:
+    balancer, nodes = RoundRobin(), fleet(100, 100, 100)
+    tally(balancer, nodes[:2], 40)
+    tally(balancer, nodes[2:], 3)
+    assert names(balancer.pick(nodes, PLAIN) for _ in range(7)) == "c c c c a b c"
