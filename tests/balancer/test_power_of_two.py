@@ -223,6 +223,6 @@ def test_the_clock_of_a_client_only_replaces_the_default(has_own_clock: bool, pi
     fast, _ = nodes = seen(clock, 0.001, 0.1)
     clock.now += 1
     fast.statistics.succeeded(clock.now, 0.001)
-    balancer = PowerOfTwo(clock=clock if has_own_clock else None)
+    balancer = PowerOfTwo(rng=random.Random(1), clock=clock if has_own_clock else None)
     balancer.use_clock(Clock(clock.now + 2.5))  # by this clock, the slow node is due for a forced pick
     assert tally(balancer, nodes, 1) == {picked: 1}

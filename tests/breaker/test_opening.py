@@ -288,7 +288,7 @@ def test_a_longer_window_of_calls_than_are_needed_to_judge_is_fine() -> None:
 
 
 def test_throttling_is_reported_once_when_it_starts_and_once_when_it_ends() -> None:
-    breaker = AdaptiveThrottle()
+    breaker = AdaptiveThrottle(rng=random.Random(1))
     changes: list[tuple[State, State, str]] = []
     breaker.on_change(lambda *change: changes.append(change))
     feed(breaker, "+" * 5 + "-" * 15)

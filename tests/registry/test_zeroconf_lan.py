@@ -610,5 +610,7 @@ async def test_closing_while_the_query_sockets_are_opening_leaves_none_open(lan,
         await asyncio.sleep(0)
         if any(each.address[1] != MDNS_PORT for each in client.sockets):
             break
+    else:
+        pytest.fail("no query socket was opened")
     await client.registry.close()
     assert (client.sockets, client.sent) == ([], [])

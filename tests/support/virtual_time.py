@@ -87,6 +87,17 @@ def turns() -> int:
     return loop.turns
 
 
+async def wakeups_within(seconds: float) -> int:
+    """Return how often timers wake the event loop in the next `seconds`."""
+    await asyncio.sleep(1e-6)
+    began = turns()
+    await asyncio.sleep(1e-6)
+    turns_per_sleep = turns() - began
+    began = turns()
+    await asyncio.sleep(seconds)
+    return turns() - began - turns_per_sleep
+
+
 def now() -> float:
     """Return the seconds of virtual time since the test began."""
     return asyncio.get_running_loop().time() - START_S

@@ -10,18 +10,7 @@ from rpcfw.middleware import Broadcast
 from tests.client.cluster.fleet import Desk, Fleet
 from tests.client.cluster.listing import SlowTransport
 from tests.support.harness import QUIET
-from tests.support.virtual_time import turns, virtual_time
-
-
-async def wakeups_within(seconds):
-    """Return how often timers wake the event loop in the next `seconds`."""
-    await asyncio.sleep(1e-6)
-    began = turns()
-    await asyncio.sleep(1e-6)
-    turns_per_sleep = turns() - began
-    began = turns()
-    await asyncio.sleep(seconds)
-    return turns() - began - turns_per_sleep
+from tests.support.virtual_time import virtual_time, wakeups_within
 
 
 @pytest.mark.parametrize("open_for_s", [0.01, 5], ids=["while first calls wait", "later"])

@@ -10,6 +10,7 @@ import pytest
 import rpcfw
 from rpcfw import CallRoute, ClusterOptions, Code, RpcError
 from rpcfw.balancer import RoundRobin
+from rpcfw.balancer.policy import loop_time
 from rpcfw.detector import OutlierRules
 from tests.support.harness import Harness
 from tests.support.virtual_time import virtual_time
@@ -77,19 +78,15 @@ async def fail(stub, wait_s=0.0, code="INTERNAL"):
         await stub.get(wait_s, code)
 
 
-def now():
-    return asyncio.get_running_loop().time()
-
-
 @each_kind_of_call
 @virtual_time
 async def test_the_latency_of_every_call_but_the_first_is_measured(call):
     async with connected() as (stub, node):
         await call(stub, 0.5)
-        assert node.statistics.window(now()) == (1, 0, 0)
+        assert node.statistics.window(loop_time()) == (1, 0, 0)
         await call(stub, 0.1)
         assert node.statistics.peak_s == pytest.approx(0.1)
-        assert node.statistics.window(now()) == (2, 0, pytest.approx(0.05))
+        assert node.statistics.window(loop_time()) == (2, 0, pytest.approx(0.05))
         assert node.in_flight == 0
 
 
@@ -100,7 +97,7 @@ async def test_the_first_reply_keeps_the_latency_of_earlier_failures(call):
         await fail(stub, 0.2)
         assert node.statistics.peak_s == pytest.approx(0.2)
         await call(stub, 0.5)
-        assert node.statistics.window(now()) == (1, 1, pytest.approx(0.2))
+        assert node.statistics.window(loop_time()) == (1, 1, pytest.approx(0.2))
 
 
 @pytest.mark.parametrize("call", [small, routed])
@@ -129,10 +126,10 @@ async def test_a_cancelled_call_only_counts_if_it_was_slower_than_usual(call):
     async with connected() as (stub, node):
         await call(stub, 0.1)
         await cancelled_after(0.09)
-        assert (node.statistics.peak_s, node.statistics.recent_unserved(now())) == (0, 0)
+        assert (node.statistics.peak_s, node.statistics.recent_unserved(loop_time())) == (0, 0)
         await cancelled_after(0.15)
         assert node.statistics.peak_s == pytest.approx(0.15)
-        assert node.statistics.recent_unserved(now()) == pytest.approx(1, abs=0.01)
+        assert node.statistics.recent_unserved(loop_time()) == pytest.approx(1, abs=0.01)
 
 
 @virtual_time
@@ -152,7 +149,7 @@ async def test_a_one_way_call_ends_when_it_is_sent_and_is_no_success(route):
     async with connected() as (stub, node):
         await stub.with_options(route=route()).notify()
         assert node.in_flight == 0
-        assert node.statistics.window(now()) == (0, 0, 0)
+        assert node.statistics.window(loop_time()) == (0, 0, 0)
 
 
 @virtual_time
@@ -165,7 +162,7 @@ async def test_an_ejected_node_keeps_its_statistics_until_it_returns():
         await asyncio.sleep(11)
         assert not node.ejected
         assert node.statistics.consecutive_failures == 0
-        assert node.statistics.window(now()) == (0, 0, 0)
+        assert node.statistics.window(loop_time()) == (0, 0, 0)
 
 
 @pytest.mark.parametrize(
@@ -189,7 +186,7 @@ async def test_rejections_are_only_penalized_if_the_other_nodes_reject_far_fewer
         await asyncio.sleep(others_idle_s)
         for _ in range(6):
             await fail(pinned(stub, node), code="RESOURCE_EXHAUSTED")
-        assert node.statistics.penalty(now()) == (16 if is_penalized else 1)
+        assert node.statistics.penalty(loop_time()) == (16 if is_penalized else 1)
 
 
 @pytest.mark.parametrize(("active", "penalty"), [(0, 16), (1, 4), (2, 1)])
@@ -200,5 +197,5 @@ async def test_a_busy_node_may_reject_more_calls_without_a_penalty(active, penal
         await asyncio.sleep(0.01)
         for _ in range(6):
             await fail(stub, code="RESOURCE_EXHAUSTED")
-        assert node.statistics.penalty(now()) == penalty
+        assert node.statistics.penalty(loop_time()) == penalty
         await asyncio.gather(*calls)

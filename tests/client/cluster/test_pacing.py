@@ -16,8 +16,7 @@ from rpcfw.router import ByTag
 from rpcfw.transport import MemoryTransport
 from tests.client.cluster.fleet import Desk
 from tests.client.cluster.listing import Listing, entry
-from tests.client.cluster.test_client_cleanup import wakeups_within
-from tests.support.virtual_time import virtual_time
+from tests.support.virtual_time import virtual_time, wakeups_within
 
 URLS = [f"mem://n{number}" for number in range(100)]
 
