@@ -15,7 +15,7 @@ from rpcfw_codegen.names import Place
 from rpcfw_codegen.proto.lock_files import is_lock
 
 _MARK = re.compile(
-    r'^(?:(?:// )?Made by `|  "x-generated-by": ")(rpcfw gen (\S+) -o [^`\n]+)(?:`\.|",)$', re.MULTILINE
+    r'^(?:(?:// )?Made by `|  "x-generated-by": ")(rpcfw gen (\S+) -o [^`\n]+)(?:`\.|",)[ \t]*$', re.MULTILINE
 )
 """Matches the line of a generated Python, .proto or JSON file that names its command. Group 2 is the source module."""
 _FROM_PROTO = "Made by `rpcfw gen --from-proto "
@@ -142,10 +142,12 @@ def _identity(path: Path) -> tuple[int, int]:
 
 
 def _read(path: Path) -> str | None:
+    """Return a file's text without the byte order mark and the CRLF line ends that Windows tools and Git may add."""
     try:
-        return path.read_bytes().decode("utf-8", errors="surrogateescape")
+        data = path.read_bytes()
     except FileNotFoundError:
         return None
+    return data.decode("utf-8-sig", errors="surrogateescape").replace("\r\n", "\n")
 
 
 def _check_ours(file: GeneratedFile, present: str) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import codecs
+
 import pytest
 
 from rpcfw_codegen import CodegenError, stale, write
@@ -90,6 +92,25 @@ def test_a_generated_file_that_was_edited_is_stale(shop: Project) -> None:
     assert found.reason == "stale"
     write(shop.files("shop", "shop/stubs"))
     assert "# mine" not in edited.read_text()
+
+
+@pytest.mark.parametrize("start", [b"", codecs.BOM_UTF8])
+def test_generated_files_stay_current_after_a_checkout_on_windows(shop: Project, start: bytes) -> None:
+    shop.write("shop", "shop/stubs")
+    files = shop.files("shop", "shop/stubs")
+    for file in files:
+        file.path.write_bytes(start + file.path.read_bytes().replace(b"\n", b"\r\n"))
+    assert stale(files) == []
+    assert write(files) == []
+    shop.module("shop/contract.py", ORDERS.replace("def get", "def find"))
+    assert shop.root / "shop/stubs/contract.py" in write(shop.files("shop", "shop/stubs"))
+
+
+def test_a_generated_file_with_trailing_spaces_is_stale(shop: Project) -> None:
+    shop.write("shop", "shop/stubs")
+    edited = shop.root / "shop/stubs/contract.py"
+    edited.write_bytes(edited.read_bytes().replace(b"\n", b" \n"))
+    assert [found.reason for found in stale(shop.files("shop", "shop/stubs"))] == ["stale"]
 
 
 def test_a_file_that_is_not_text_is_not_overwritten(shop: Project) -> None:
