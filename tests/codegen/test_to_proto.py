@@ -1,6 +1,7 @@
 """`rpcfw gen --lang proto`, its lock file, and the protobuf findings of `rpcfw check`."""
 
 import ast
+import re
 import runpy
 from pathlib import Path
 
@@ -120,6 +121,25 @@ def test_an_invalid_lock_file_is_an_error(app, text):
     Path("app_proto_lock.py").write_text(text)
     with pytest.raises(rpcfw.InterfaceError, match="cannot read the lock file"):
         proto_method(app(locked=False))
+
+
+@pytest.mark.parametrize(
+    ("numbers", "key"),
+    [('"Item": {"a": 1,\n"a": 2}', "a"), ('"Item": {"a": 1},\n"Item": {"a": 2}', "Item")],
+)
+def test_a_key_with_two_values_in_a_lock_file_is_an_error(app, numbers, key):
+    Path("app_proto_lock.py").write_text(f'LOCK = {{"format": 1, "numbers": {{{numbers}}}, "uses": {{}}}}')
+    with pytest.raises(rpcfw.InterfaceError, match=f"'{key}' has different values in lines 1 and 2; keep"):
+        proto_method(app(locked=False))
+
+
+def test_a_line_that_a_merge_has_doubled_in_a_lock_file_is_harmless(app):
+    app()
+    lock = Path("app_proto_lock.py")
+    doubled, count = re.subn(r'(?m)^ *"string sku": 1,\n', r"\g<0>\g<0>", lock.read_text())
+    assert count
+    lock.write_text(doubled)
+    assert proto_method(app(locked=False)) is not None
 
 
 @pytest.mark.slow

@@ -201,12 +201,29 @@ def _read(path: Path) -> _Content:
         raise InterfaceError(f"cannot read the lock file {path}: {error}") from error
 
 
+def _check_repeated_keys(literal: ast.expr) -> None:
+    """Raise ValueError if a dict has two values for one key, as after a merge. Python would keep only the last."""
+    if not isinstance(literal, ast.Dict):
+        return
+    first_values: dict[object, ast.expr] = {}
+    for key, value in zip(filter(None, literal.keys), literal.values, strict=True):
+        name = ast.literal_eval(key)
+        first = first_values.setdefault(name, value)
+        if first is not value and ast.literal_eval(first) != ast.literal_eval(value):
+            raise ValueError(
+                f"{name!r} has different values in lines {first.lineno} and {key.lineno}; "
+                "keep only the entry that your deployed servers use"
+            )
+        _check_repeated_keys(value)
+
+
 @functools.lru_cache(maxsize=128)
 def _parse(source: bytes, file_name: str) -> _Content:
     """Return the content of a lock file. It is cached by the file's bytes, because every service reads the file."""
     match ast.parse(source, file_name).body:
         case [*_, ast.Assign(targets=[ast.Name(id="LOCK")], value=value)]:
             document = ast.literal_eval(value)
+            _check_repeated_keys(value)
         case _:
             raise ValueError("it must end with an assignment to LOCK")
     if document["format"] not in (_FORMAT, _FORMAT_WITH_NAMESAKES):
