@@ -197,6 +197,7 @@ def test_help_needs_neither_the_generator_nor_the_engines_of_commands() -> None:
         heavy |= {"aiohttp", "rich.live", "zeroconf", "rpcfw._cli.call.services", "rpcfw._cli.targets", "rpcfw.probes"}
         heavy |= {"rpcfw._cli.bench.command", "rpcfw._cli.bench.load"}
         heavy |= {"httptools", "rpcfw.http", "rpcfw._protocols.http"}
+        heavy |= {"rpcfw._client.client", "rpcfw._server", "rpcfw.transactions"}
         print(sorted(heavy & set(sys.modules)))
     """
     done = subprocess.run(

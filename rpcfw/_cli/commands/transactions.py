@@ -6,7 +6,7 @@ import asyncio
 import datetime
 import os
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import msgspec
 import typer
@@ -14,11 +14,12 @@ import typer
 from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
 from rpcfw._cli.options import DebugOption, JsonOption
 from rpcfw._cli.output import CommandError, put, put_table, reporting, to_json
-from rpcfw.transactions._held import held_steps
-from rpcfw.transactions._log import Status, request, statuses
-from rpcfw.transactions._outbox import PARKED, change_messages
-from rpcfw.transactions._store import Store, describe, fetch
-from rpcfw.transactions.coordinator.machine import Abandon, Resume
+
+# `rpcfw --help` loads this module, so the functions import `rpcfw.transactions`, which loads the client and the server.
+if TYPE_CHECKING:
+    from rpcfw.transactions._log import Status
+    from rpcfw.transactions._store import Store
+    from rpcfw.transactions.coordinator.machine import Abandon, Resume
 
 T = TypeVar("T")
 Database = Annotated[
@@ -43,6 +44,9 @@ def list_unfinished(database: Database, as_json: JsonOption = False, debug: Debu
     Examples:
       rpcfw transactions list -d sqlite:///shop.db
     """
+    from rpcfw.transactions._held import held_steps
+    from rpcfw.transactions._log import statuses
+
     with reporting(as_json=as_json, debug=debug):
         # Only finished transactions have a deletion time.
         found = _run(database, lambda store: statuses(store, "delete_at IS NULL"))
@@ -69,6 +73,8 @@ def held(database: Database, as_json: JsonOption = False, debug: DebugOption = F
     Examples:
       rpcfw transactions held -d sqlite:///stock.db
     """
+    from rpcfw.transactions._held import held_steps
+
     with reporting(as_json=as_json, debug=debug):
         found = _run(database, held_steps)
         rows = [[step.id, step.branch, _time(step.started_at), ", ".join(step.parameters)] for step in found]
@@ -118,6 +124,8 @@ def resume(
     Examples:
       rpcfw transactions resume order-7 -d sqlite:///shop.db
     """
+    from rpcfw.transactions.coordinator.machine import Resume
+
     with reporting(as_json=as_json, debug=debug):
         _request(database, id, application, Resume(), as_json)
 
@@ -136,6 +144,8 @@ def abandon(
     Examples:
       rpcfw transactions abandon order-7 --reason refunded -d sqlite:///shop.db
     """
+    from rpcfw.transactions.coordinator.machine import Abandon
+
     with reporting(as_json=as_json, debug=debug):
         _request(database, id, application, Abandon(reason), as_json)
 
@@ -162,6 +172,8 @@ def outbox(
       rpcfw transactions outbox -d sqlite:///shop.db
       rpcfw transactions outbox retry ID -d sqlite:///shop.db
     """
+    from rpcfw.transactions._outbox import change_messages
+
     done = {"retry": "Queued", "park": "Parked", "discard": "Discarded"}
     with reporting(as_json=as_json, debug=debug):
         if may_drop and action != "retry":
@@ -179,6 +191,9 @@ def outbox(
 
 
 def _list_messages(database: str, as_json: bool) -> None:
+    from rpcfw.transactions._outbox import PARKED
+    from rpcfw.transactions._store import fetch
+
     # False sorts before true, so messages with an error come first. Within each group, parked messages come last. A
     # parked message is marked by a prefix on its application's name.
     query = f"""SELECT id, application, topic, message_key, error FROM rpcfw_outbox
@@ -192,6 +207,8 @@ def _list_messages(database: str, as_json: bool) -> None:
 
 
 def _request(database: str, id: str, application: str | None, event: Resume | Abandon, as_json: bool) -> None:
+    from rpcfw.transactions._log import request
+
     async def send(store: Store) -> None:
         status = await _find(store, id, application)
         if status.is_finished or status.outcome == "open":
@@ -206,6 +223,8 @@ def _request(database: str, id: str, application: str | None, event: Resume | Ab
 
 
 async def _find(store: Store, id: str, application: str | None) -> Status:
+    from rpcfw.transactions._log import statuses
+
     found = [
         each for each in await statuses(store, "id = :id", id=id) if application in (None, each.application)
     ]
@@ -219,6 +238,8 @@ async def _find(store: Store, id: str, application: str | None) -> Status:
 
 
 def _run(database: str, work: Callable[[Store], Awaitable[T]]) -> T:
+    from rpcfw.transactions._store import describe
+
     try:
         from sqlalchemy.exc import SQLAlchemyError
 
