@@ -73,7 +73,7 @@ class StoreSource(CachedSource, abc.ABC):
         self.name = without_password(url)
         self._key = key
         self._format = format_of(key) or "json"
-        self._change_events: set[asyncio.Event] = set()
+        self._change_events: dict[asyncio.Event, None] = {}  # ordered, to keep simulations deterministic
         self._tasks: list[asyncio.Task[None]] | None = None
         cache = dict(parse_qsl(url.partition("?")[2], keep_blank_values=True)).get("cache")
         self._cache_folder = cache and os.path.abspath(os.path.expanduser(cache))
@@ -152,7 +152,7 @@ class StoreSource(CachedSource, abc.ABC):
         if self._tasks is None:
             self._tasks = self._start_watching()
         notified, seen = asyncio.Event(), None
-        self._change_events.add(notified)
+        self._change_events[notified] = None
         try:
             while not self._is_closed:
                 notified.clear()
@@ -177,7 +177,7 @@ class StoreSource(CachedSource, abc.ABC):
                     async with asyncio.timeout(wait_s):
                         await notified.wait()
         finally:
-            self._change_events.discard(notified)
+            del self._change_events[notified]
 
     def sibling(self, suffix: str) -> StoreSource:
         """Return the JSON document at `KEY.suffix`, for updates only. It shares this source's connection.

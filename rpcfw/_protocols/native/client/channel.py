@@ -70,7 +70,7 @@ class Channel(Pool, RetryableHandler):
         self._connector = Connector(endpoint, transport, shared, self._opened, self._retire, factory)
         self._ready: list[PooledConnection] = []
         self.sole: PooledConnection | None = None
-        self._draining: set[PooledConnection] = set()
+        self._draining: dict[PooledConnection, None] = {}  # ordered, to keep simulations deterministic
         self._fill_task: asyncio.Task[None] | None = None
         self.last_end = ""
         self.is_lost = False
@@ -260,9 +260,9 @@ class Channel(Pool, RetryableHandler):
         self.last_end = connection.farewell or connection.session.reason
         self.is_lost = connection.session.closed
         if connection.session.closed:
-            self._draining.discard(connection)
+            self._draining.pop(connection, None)
         else:
-            self._draining.add(connection)
+            self._draining[connection] = None
         if self._on_change is not None and not self._closed:
             self._on_change()
 
