@@ -52,6 +52,7 @@ class StaticRegistry:
             ValueError: If the URL is invalid.
         """
         addresses, _, query = url.removeprefix("static://").partition("?")
+        addresses = addresses.rstrip(", ")  # a template often writes a comma after each address
         if not addresses or "/" in addresses:
             raise ValueError(
                 f"invalid static registry URL {url!r}; expected a list of addresses, "

@@ -122,6 +122,12 @@ def test_invalid_entries_are_rejected_by_name(listed: list[str], message: str) -
     assert message in str(caught.value)
 
 
+@pytest.mark.parametrize("query", ["", "?zone=a"])
+async def test_a_comma_after_the_last_address_is_ignored(query: str) -> None:
+    registry = open_registry(f"static://a:1,b:2,{query}")
+    assert await urls(registry, "any") == [f"tcp://a:1{query}", f"tcp://b:2{query}"]
+
+
 def test_a_url_without_addresses_is_rejected() -> None:
     with pytest.raises(
         ValueError, match=r"URL 'static://'; expected a list of addresses, such as static://10\.0\.0\.1"
