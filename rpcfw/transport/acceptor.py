@@ -18,7 +18,7 @@ from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
 from rpcfw.transport.descriptors import is_among_last
 from rpcfw.transport.forks import close_on_fork
-from rpcfw.transport.link import ReceiverFactory
+from rpcfw.transport.link import ReceiverFactory, accepted_from
 
 logger = get_logger("rpcfw")
 
@@ -133,6 +133,9 @@ class Acceptor:
         opening.add_done_callback(self._opening.discard)
 
     async def _open(self, link: socket.socket) -> None:
+        if self._tls is not None:
+            with contextlib.suppress(OSError):
+                accepted_from.set(link.getpeername())
         try:
             await self._loop.connect_accepted_socket(
                 self._receiver, link, ssl=self._tls, ssl_handshake_timeout=self._handshake_timeout_s

@@ -20,7 +20,7 @@ from typing import Any, Literal
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.pem_files import for_openssl, pem_text
-from rpcfw.transport.link import Link
+from rpcfw.transport.link import Link, accepted_from
 from rpcfw.transport.x509 import invalid_now
 
 _log = get_logger("rpcfw.transport")
@@ -165,6 +165,8 @@ class AlertingHandshake(TlsObject):
 
     outgoing: ssl.MemoryBIO | None = None
     """The data that the handshake sends to the peer."""
+    peer: object = None
+    """The client's socket address, if it is known."""
     on_client: Callable[[float], None] | None = None
     """Called with the Unix time at which the certificate of an admitted client expires."""
     _failure: ssl.SSLError | None = None
@@ -182,7 +184,9 @@ class AlertingHandshake(TlsObject):
             self._failure = error
             if self.outgoing is not None and not self.outgoing.pending:
                 self.outgoing.write(_WRONG_VERSION)
-            _log.info("a TLS handshake failed: %s", error)
+            _log.info(
+                "a TLS handshake failed: %s; the client is %s", error, _address_text(self.peer or "unknown")
+            )
             raise ssl.SSLWantReadError(
                 ssl.SSL_ERROR_WANT_READ, "waiting for the TLS alert to be sent"
             ) from error
@@ -251,6 +255,7 @@ class FollowingContext(ssl.SSLContext):
         handshake = self.follow().wrap_bio(*args, **kwargs)
         if isinstance(handshake, AlertingHandshake):
             handshake.outgoing = args[1] if len(args) > 1 else kwargs["outgoing"]
+            handshake.peer = accepted_from.get()
             handshake.on_client = self._limit_sessions
         return handshake
 
@@ -307,10 +312,13 @@ class FollowingContext(ssl.SSLContext):
 
 def peer_name(link: Link) -> str:
     """Return the peer's address for logging. With TLS it includes the certificate subject."""
-    name = link.get_extra_info("peername")
-    address = f"{name[0]}:{name[1]}" if isinstance(name, tuple) else str(name or "a local peer")
+    address = _address_text(link.get_extra_info("peername") or "a local peer")
     subject = peer_subject(link)
     return f"{address} ({subject})" if subject else address
+
+
+def _address_text(name: object) -> str:
+    return f"{name[0]}:{name[1]}" if isinstance(name, tuple) else str(name)
 
 
 def peer_subject(link: Link) -> str:

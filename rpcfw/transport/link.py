@@ -7,6 +7,7 @@ without a wrapper.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
@@ -18,6 +19,9 @@ Receiver = asyncio.BufferedProtocol
 `get_buffer` must return a memoryview, because asyncio's TLS layer writes to slices of it and slicing a bytearray makes
 a copy. A link may fill only part of the buffer, and may pass any size hint, including -1.
 """
+
+accepted_from = contextvars.ContextVar[object]("accepted_from", default=None)
+"""The socket address of the client during a server's TLS handshake, whose SSL object cannot see the socket."""
 
 ReceiverFactory = Callable[[], asyncio.BufferedProtocol]
 """A function that creates the receiver for a link.

@@ -474,6 +474,20 @@ async def test_a_client_without_tls_learns_at_once_that_the_server_uses_tls(
     await client.lost
 
 
+async def test_a_failed_handshake_is_logged_with_the_address_of_its_client(meet, server, caplog):
+    caplog.set_level(logging.INFO, "rpcfw.transport")
+    endpoint = await meet(TlsTransport(server), ANY_PORT).listen()
+    clients = [Recorder(), Recorder()]
+    plain = dataclasses.replace(endpoint, scheme="tcp")
+    links = [await TcpTransport().connect(plain, lambda client=client: client) for client in clients]
+    for client, link in zip(clients, links, strict=True):
+        link.write(b"GET / HTTP/1.1\r\n\r\n")
+        await client.until_received(7)
+        assert caplog.messages[-1].endswith(f"; the client is 127.0.0.1:{link.get_extra_info('sockname')[1]}")
+        link.close()
+        await client.lost
+
+
 def test_a_peer_is_named_with_the_uris_of_its_certificate():
     class Shown:
         def __init__(self, *names):
