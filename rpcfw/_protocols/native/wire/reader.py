@@ -270,9 +270,13 @@ class FrameReader(Splitter):
         if kind != HELLO or extra != MAGIC:
             raise ProtocolError(f"the peer does not speak rpcfw: the data received starts with {data[:16]!r}")
         if length > self._max_hello_bytes:
-            raise ProtocolError(
-                f"the handshake is {length:,} bytes, which exceeds the limit of {self._max_hello_bytes:,} bytes"
-            )
+            problem = f"the handshake is {length:,} bytes, which exceeds the limit of {self._max_hello_bytes:,} bytes"
+            if not self._is_server:
+                problem += (
+                    "; it lists the server's methods, so pass a higher limit to the client as "
+                    "ConnectionOptions(settings=ConnectionLimits(max_frame_bytes=...))"
+                )
+            raise ProtocolError(problem)
         self._greeted = True
 
     def _begin_direct(self, header: Header, first: memoryview) -> None:
