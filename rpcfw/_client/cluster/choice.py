@@ -263,18 +263,19 @@ class NodeSelector:
 
     def _all_open(self, nodes: Sequence[Node], call: Call, now: float) -> RpcError:
         """Return the error for a call that the breakers of all nodes reject, with the time until one may allow it."""
-        times = [
-            breaker.retry_at(now)
-            for node in nodes
-            for breaker in (node.breaker, node.method_breakers.get(call.method))
-            if breaker is not None and not breaker.permits(now)
-        ]
-        wait_s = max(0.0, min(times, default=now) - now)
+        wait_s = max(0.0, min(_permitted_at(node, call, now) for node in nodes) - now)
         return unavailable(
             f"the circuit breakers of all {len(nodes)} nodes of {self._service} are open after recent failures; "
             f"try again in {wait_s:.1f} s",
             {"retry_after_s": wait_s},
         )
+
+
+def _permitted_at(node: Node, call: Call, now: float) -> float:
+    """Return the earliest time at which both of a node's breakers may allow a call."""
+    breakers = node.breaker, node.method_breakers.get(call.method)
+    times = [each.retry_at(now) for each in breakers if each is not None and not each.permits(now)]
+    return max(times, default=now)
 
 
 def _balancer_for_retry(

@@ -8,6 +8,7 @@ import pytest
 import rpcfw
 from rpcfw import CallRoute, Code, RpcError
 from rpcfw.balancer import ConsistentHash, LeastInFlight, RoundRobin, SmoothWeighted, by_metadata
+from rpcfw.breaker import ConsecutiveFailures, Recovery
 from rpcfw.config import TrafficRules
 from rpcfw.config.rules.editing import set_rule
 from rpcfw.router import ByTag, PreferZone, Subset
@@ -147,3 +148,18 @@ async def test_hashing_within_a_subset_logs_a_warning(cluster, warns, caplog):
         fleet.connect(balancer=ConsistentHash(by_metadata("user")), cluster=cluster)
         fleet.connect(balancer=RoundRobin(), cluster=cluster)
     assert caplog.text.count("only hashes within this client's subset") == warns
+
+
+@virtual_time
+async def test_the_time_in_the_error_covers_both_breakers_of_a_node():
+    def opening_for(open_s):
+        return lambda: ConsecutiveFailures(2, recovery=Recovery(open_s=open_s, max_open_s=open_s))
+
+    async with Fleet() as fleet:
+        await fleet.open("a")
+        breakers = {"breaker": opening_for(5), "method_breaker": opening_for(20)}
+        stub = fleet.connect(cluster=breakers, retry=None).stub(Desk)
+        await fail_twice(stub, fleet.desks["a"])
+        with pytest.raises(RpcError) as caught:
+            await stub.who()
+        assert caught.value.details["retry_after_s"] == pytest.approx(20)

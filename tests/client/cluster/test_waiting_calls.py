@@ -458,3 +458,13 @@ async def test_a_client_with_connection_pools_tries_a_node_without_the_method_on
         stub = await site.stub("a", "b", balancer=balancer, options=rpcfw.ConnectionOptions(pool_size=2))
         assert [await stub.added() for _ in range(3)] == ["b"] * 3
         assert len(balancer.offered) == 1
+
+
+@virtual_time
+async def test_a_waiting_broadcast_learns_that_its_client_was_closed():
+    async with site_with("slow") as site:
+        stub = await site.stub("slow")
+        failing = asyncio.ensure_future(error_of(broadcasting(stub).who()))
+        await asyncio.sleep(SLOW_S / 2)
+        await site.client.close()
+        assert (await failing).message == "this client was closed"
