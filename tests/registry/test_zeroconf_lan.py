@@ -614,3 +614,14 @@ async def test_closing_while_the_query_sockets_are_opening_leaves_none_open(lan,
         pytest.fail("no query socket was opened")
     await client.registry.close()
     assert (client.sockets, client.sent) == ([], [])
+
+
+@pytest.mark.parametrize("turns", range(2, 10))
+async def test_closing_while_the_sockets_are_opening_leaves_none_open(lan, virtual_clock, turns):
+    client = lan.host(CLIENT, interface="all")
+    client.watch()
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    await client.registry.close()
+    await asyncio.sleep(1)
+    assert client.sockets == []

@@ -29,6 +29,7 @@ from zeroconf import (  # type: ignore[attr-defined]  # as above
 from zeroconf.asyncio import AsyncZeroconf
 
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw.registry.remote import StoreUnavailable
 from rpcfw.registry.zeroconf.addresses import ALL, LocalAddress, local_addresses, sources_among
 from rpcfw.registry.zeroconf.query import OneShotQuerier
@@ -123,9 +124,12 @@ class MulticastNetwork:
 
     async def _open_responder(self, sources: list[str]) -> None:
         responder = AsyncZeroconf(interfaces=sources)
+        starting = asyncio.ensure_future(responder.zeroconf.async_wait_for_start())
         try:
-            await responder.zeroconf.async_wait_for_start()
+            # A cancellation would reach a future of the library, whose `async_close` then leaves the sockets open.
+            await shielded(starting)
         except BaseException:
+            await asyncio.gather(starting, return_exceptions=True)
             await responder.async_close()
             raise
         self._responders.append(responder)
