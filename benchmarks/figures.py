@@ -214,8 +214,7 @@ def _panel(axes: Any, results: Results, panel: Panel) -> None:
         if results.subjects[cell.subject].kind is Kind.OURS and cell.subject != RPCFW:
             bar.set_alpha(_VARIANT)
     labels = [
-        f"{times(ratio)} · {judge.median(cell):,.0f} {judge.unit}"
-        for cell, ratio in zip(cells, ratios, strict=True)
+        f"{times(ratio)} · {judge.text(cell)} {judge.unit}" for cell, ratio in zip(cells, ratios, strict=True)
     ]
     axes.bar_label(bars, labels, padding=5, fontsize=9, color=GREY)
     axes.axvline(1.0, color=GREY, linewidth=1, linestyle="--")

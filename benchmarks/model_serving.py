@@ -32,7 +32,7 @@ from benchmarks.catalog import Entry, Kind
 from benchmarks.drive import keep_in_flight
 from benchmarks.processes import RunningSubject, SubjectFailed
 from benchmarks.subject import Sample, Subject, Task, Workload
-from benchmarks.tables import Table, number, times
+from benchmarks.tables import Table, rate, times
 
 ARRAY_BYTES = 16 << 20
 BATCH_S = 0.005
@@ -183,7 +183,7 @@ class Comparison:
         else:
             values = [_rate(one) / _rate(other) for one, other in pairs]
             show, is_met = times, median(values) >= self.target
-        rates = [number(median(map(_rate, each))) for each in (ours, theirs)]
+        rates = [rate(median(map(_rate, each))) for each in (ours, theirs)]
         spread, verdict = f"{show(min(values))} to {show(max(values))}", "met" if is_met else "missed"
         return [self.title, *rates, show(median(values)), spread, show(self.target), verdict]
 

@@ -18,6 +18,7 @@ from benchmarks.catalog import Entry, Kind
 from benchmarks.ours.observed import SUBJECTS
 from benchmarks.processes import RunningSubject
 from benchmarks.subject import Sample, Task, Workload
+from benchmarks.tables import rate
 
 IN_FLIGHT = 64
 
@@ -53,9 +54,9 @@ def table(samples: dict[str, list[Sample]]) -> str:
         ratios = [_rate(mine) / _rate(theirs) for mine, theirs in zip(found, plain, strict=True)]
         server = statistics.median(sample.server_cpu_s / sample.count * 1e6 for sample in found)
         client = statistics.median(sample.client_cpu_s / sample.count * 1e6 for sample in found)
-        rate = statistics.median(map(_rate, found))
+        per_s = rate(statistics.median(map(_rate, found)))
         lines.append(
-            f"| {SUBJECTS[name].name}: `{SUBJECTS[name].setting}` | {rate:,.0f} | {statistics.median(ratios):.2f}x "
+            f"| {SUBJECTS[name].name}: `{SUBJECTS[name].setting}` | {per_s} | {statistics.median(ratios):.2f}x "
             f"| {server:.1f} | {client:.1f} |"
         )
     return "\n".join(lines)

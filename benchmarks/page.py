@@ -13,10 +13,10 @@ from statistics import median
 
 from benchmarks.plan import PUBLISHED_ROUNDS
 from benchmarks.processes import ROOT
-from benchmarks.report import comparison, comparison_note, heading, series_tables, whole
+from benchmarks.report import comparison, heading, series_tables, whole
 from benchmarks.results import PRODUCTION, RPCFW, Cell, Results, Round, Series, load, median_of, metric
 from benchmarks.subject import Workload
-from benchmarks.tables import Table, number
+from benchmarks.tables import Table, number, rate, ratio_note
 
 README = ROOT / "README.md"
 _MARKED = re.compile(r"<!-- ([\w -]+) -->\n.*?<!-- end of \1 -->", re.DOTALL)
@@ -40,7 +40,7 @@ def headline(results: Results) -> Table:
     """Return the README's table, which has the production call and the small call."""
 
     def row(call: str, peer: str, ours: list[float], theirs: list[float]) -> list[str]:
-        figures = [number(median(ours)), number(median(theirs)), *comparison(ours, theirs)]
+        figures = [rate(median(ours)), rate(median(theirs)), *comparison(ours, theirs)]
         return [f"{call}, vs. {peer}", *figures, str(len(ours))]
 
     rows = [
@@ -51,7 +51,7 @@ def headline(results: Results) -> Table:
     ours = results.cell(Workload.GET_ORDER, 64, RPCFW)
     grpc = results.cell(Workload.GET_ORDER, 64, "grpc.aio")
     rows.append(row("Small call (best case)", "grpc.aio", _rates(ours), _rates(grpc)))
-    columns = ["Call", "rpcfw, calls per second", "Other library", "Ratio", "Range", "Rounds"]
+    columns = ["Call", "rpcfw, calls per second", "Other library", "rpcfw is faster by", "Range", "Rounds"]
     return Table("headline", columns, rows, _measured_on(results))
 
 
@@ -65,19 +65,13 @@ def summary(results: Results) -> Table:
         rows.append(
             [
                 HANDLERS.get(cell.subject, cell.subject),
-                number(_figure(cell)),
+                rate(_figure(cell)),
                 *_compared(None if cell is ours else ours, cell, lambda found: found.per_s),
                 "" if alone is None else f"{number(_figure(alone))} µs",
             ]
         )
-    columns = [
-        "Library",
-        "Calls per second",
-        "rpcfw's rate in comparison",
-        "Range",
-        "Latency of a single call",
-    ]
-    return Table("summary", columns, rows, comparison_note(_rounds(cells)))
+    columns = ["Library", "Calls per second", "rpcfw is faster by", "Range", "Latency of a single call"]
+    return Table("summary", columns, rows, ratio_note(_rounds(cells)))
 
 
 def _summary_cells(results: Results) -> list[Cell]:
@@ -107,9 +101,7 @@ def blocking_calls(results: Results) -> Table:
         )
     relative = ("Relative to Pyro5", "Range")
     columns = ["Client", "Median latency", *relative, "Client CPU per call", *relative]
-    return Table(
-        "blocking calls", columns, rows, f"{comparison_note(_rounds(cells))}\n\n{_measured_on(results)}"
-    )
+    return Table("blocking calls", columns, rows, f"{ratio_note(_rounds(cells))}\n\n{_measured_on(results)}")
 
 
 def startup(results: Results) -> Table:

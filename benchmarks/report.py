@@ -29,7 +29,7 @@ from benchmarks.results import (
     spread,
 )
 from benchmarks.subject import Workload
-from benchmarks.tables import Table, number, ratio_range, times
+from benchmarks.tables import Table, number, rate, ratio_note, ratio_range, times
 
 _NOTES = {
     Workload.GET_ORDER: "The client sends a number, and receives an order with five items in the library's own types.",
@@ -53,8 +53,7 @@ _NOTES = {
 _LEGEND = """\
 - A subject is a library in one configuration. A subject marked "no framework" uses sockets directly.
 - Figures are medians of the rounds.
-- A ratio is the median of the ratios within each round, unless a table says otherwise. It can therefore differ from the
-  quotient of two medians, which the manual shows for the small call and the blocking calls.
+- Each round gives one ratio, and a table shows their median. It can differ from the quotient of the figures beside it.
 - p50 is the median latency, and p99 is its 99th percentile. CPU time is per call or stream item.
 - "vs. baseline" divides the subject's figure by that of the baseline, which is named below the table. For `get order`
   and `echo` with one call in flight, that figure is the median latency. Otherwise, it is the rate or the memory.
@@ -105,34 +104,19 @@ def _cpu_times(name: str, series: Sequence[Series], judged: bool) -> Table:
     header = ["Measurement", *subjects, f"rpcfw relative to {other}", "Range"]
     if judged:
         header.append("Target, at most")
-    return Table(f"CPU time per call: {name}", header, rows, _rounds(series[0]))
+    return Table(f"CPU time per call: {name}", header, rows, ratio_note(len(series[0].rounds[RPCFW])))
 
 
 def comparison(ours: Sequence[float | None], theirs: Sequence[float | None]) -> list[str]:
-    """Return the cells for the quotient of two medians, and for the range of the ratios within each round.
-
-    A failed round is None. If no round failed, the quotient is always within the range.
-    """
-    ratios = [mine / its for mine, its in zip(ours, theirs, strict=False) if mine and its]
-    if not ratios:
-        return ["", ""]
-    quotient = median(filter(None, ours)) / median(filter(None, theirs))
-    return [times(quotient), ratio_range(ratios)]
-
-
-def comparison_note(rounds: int) -> str:
-    """Return the note for a table with the cells of `comparison`."""
-    return (
-        f"Figures are medians of {rounds} rounds, and each ratio is the quotient of two medians. "
-        "Its range shows the lowest and the highest ratio within a round."
-    )
+    """Return the cells for the ratio of two subjects' figures, and for its range. A failed round is None."""
+    return _ratio([mine / its for mine, its in zip(ours, theirs, strict=False) if mine and its])
 
 
 def _production(series: Series) -> Table:
     rows = [
         [
             subject,
-            number(median(series.rates(subject))),
+            rate(median(series.rates(subject))),
             _microseconds([each.client_cpu_us for each in rounds]),
             _microseconds([each.server_cpu_us for each in rounds]),
             *comparison([] if subject == RPCFW else series.rates(RPCFW), series.rates(subject)),
@@ -140,19 +124,8 @@ def _production(series: Series) -> Table:
         for subject, rounds in series.rounds.items()
         if rounds
     ]
-    header = [
-        "Library",
-        "Calls per second",
-        "Client CPU",
-        "Server CPU",
-        "rpcfw's rate in comparison",
-        "Range",
-    ]
-    return Table(series.title, header, rows, comparison_note(len(series.rounds[RPCFW])))
-
-
-def _rounds(series: Series) -> str:
-    return f"The range shows the lowest and the highest ratio of {len(series.rounds[RPCFW])} rounds."
+    header = ["Library", "Calls per second", "Client CPU", "Server CPU", "rpcfw is faster by", "Range"]
+    return Table(series.title, header, rows, ratio_note(len(series.rounds[RPCFW])))
 
 
 def _microseconds(values: Sequence[float]) -> str:
@@ -186,7 +159,7 @@ def _stage(results: Results, workload: Workload, depth: int) -> Table:
         row = [_subject(results, cell)]
         if timed:
             row += [number(median_of(cell, pick)) for pick in (_p50, _p99)]
-        row.append(number(_shown(judge, cell)))
+        row.append(_shown(judge, cell))
         row.append(times(results.ratio(cell, reference)))
         row.append(_better(results, judge, ours, cell))
         row.append(
@@ -213,9 +186,11 @@ def _heading(judge: Metric) -> str:
     return "calls/s" if judge.unit == "us" else judge.unit
 
 
-def _shown(judge: Metric, cell: Cell) -> float | None:
-    """The column with the main figure. If that is a latency, which has a column already, calls per second instead."""
-    return median_of(cell, lambda found: found.per_s) if judge.unit == "us" else judge.median(cell)
+def _shown(judge: Metric, cell: Cell) -> str:
+    """Return the main figure. If that is a latency, which has a column already, return the calls per second."""
+    if judge.unit == "us":
+        return rate(median_of(cell, _per_s))
+    return judge.text(cell)
 
 
 def _values(judge: Metric, cell: Cell) -> list[float]:
@@ -244,12 +219,18 @@ def _cold(results: Results) -> Table:
     for cell in cells:
         reference = results.reference(cell)
         found = [_figure(cell, name) for name in figures]
-        memory = None if reference is None else _figure(reference, "server_mib")
         row = [_subject(results, cell), *(number(value) for value in found)]
         row.append(times(results.ratio(cell, reference)))
-        row.append(times(found[2] / memory if memory and found[2] else None))
+        row.append(comparison(_server_mib(cell), _server_mib(reference))[0] or "-")
         rows.append(row)
     return Table("cold start", header, rows, _note(results, cells[0]))
+
+
+def _server_mib(cell: Cell | None) -> list[float | None]:
+    """Return the server's memory in each round."""
+    if cell is None:
+        return []
+    return [found.figures.get("server_mib") if found else None for found in cell.rounds]
 
 
 def _overload(results: Results) -> Table:
@@ -267,7 +248,7 @@ def _overload(results: Results) -> Table:
     rows = []
     for cell in results.cells_of(Workload.OVERLOAD, 1):
         row = [_subject(results, cell)]
-        row += [number(_figure(cell, name)) for name in ("peak_per_s", "offered_per_s", "goodput_per_s")]
+        row += [rate(_figure(cell, name)) for name in ("peak_per_s", "offered_per_s", "goodput_per_s")]
         row.append(times(metric(Workload.OVERLOAD, 1).median(cell)))
         row += [number((median_of(cell, pick) or 0.0) / 1e3) for pick in (_p50, _p99)]
         row += [number(_figure(cell, name)) for name in ("refused_p50_ms", "refused_p99_ms")]
@@ -285,8 +266,11 @@ def _offered(results: Results, loads: Iterable[int]) -> Table:
         row = [f"{load_percent} %"]
         for name in subjects:
             cell = results.cell(Workload.OFFERED_LOAD, load_percent, name)
-            picks = (_per_s, _p50, _p99, _p999)
-            row += ["-"] * 4 if cell is None else [number(median_of(cell, pick)) for pick in picks]
+            if cell is None:
+                row += ["-"] * 4
+            else:
+                row.append(rate(median_of(cell, _per_s)))
+                row += [number(median_of(cell, pick)) for pick in (_p50, _p99, _p999)]
         rows.append(row)
     note = (
         "The client starts calls at a fixed rate, without waiting for replies. The load is a share of the subject's "

@@ -1,8 +1,7 @@
 """The results of a run, as saved in a file, and the ratios computed from them.
 
 A ratio is computed for each round, with the reference of the same round, and the median of these counts. So it does not
-matter if the machine is faster in one round than in another. The manual's tables that show both figures of a ratio
-use `benchmarks.report.comparison` instead.
+matter if the machine is faster in one round than in another.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ from typing import Any, Literal
 
 from benchmarks.catalog import Kind
 from benchmarks.subject import LARGE_BYTES, Sample, Workload
+from benchmarks.tables import number, rate
 
 FORMAT = 1
 MAX_LATENCIES = 200
@@ -218,6 +218,11 @@ class Metric:
         """The median of all rounds."""
         return statistics.median(self.value(found) for found in cell.rounds if found is not None)
 
+    def text(self, cell: Cell) -> str:
+        """Return the median as text, without its unit."""
+        show = rate if self.unit.endswith("/s") else number
+        return show(self.median(cell))
+
 
 REFERENCES = {
     Workload.GET_ORDER: AWAITED,
@@ -271,9 +276,8 @@ def metric(workload: Workload, depth: int) -> Metric:
 
 def median_of(cell: Cell, value: Callable[[Round], float | None]) -> float | None:
     """The median of a figure over the rounds that have it."""
-    found = [
-        number for number in (value(each) for each in cell.rounds if each is not None) if number is not None
-    ]
+    figures = (value(each) for each in cell.rounds if each is not None)
+    found = [figure for figure in figures if figure is not None]
     return statistics.median(found) if found else None
 
 
@@ -292,7 +296,7 @@ def selected(ordered: list[float], most: int) -> list[float]:
     """At most `most` values of a sorted list, evenly selected, with the first and the last."""
     if len(ordered) > most:
         step = (len(ordered) - 1) / (most - 1)
-        ordered = [ordered[round(number * step)] for number in range(most)]
+        ordered = [ordered[round(index * step)] for index in range(most)]
     return [round(value, 1) for value in ordered]
 
 

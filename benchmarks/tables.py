@@ -53,6 +53,22 @@ def ratio_range(ratios: Sequence[float]) -> str:
     return f"{times(min(ratios))} to {times(max(ratios))}"
 
 
+def ratio_note(rounds: int) -> str:
+    """Return the definition of a ratio, which is the same in every table."""
+    return (
+        f"Figures are medians of {rounds} rounds. Each round gives one ratio, so a ratio is a median too, "
+        f"and its range shows the lowest and the highest of the {rounds} rounds."
+    )
+
+
+def rate(per_s: float | None) -> str:
+    """Return a rate with two significant digits, such as ``120,000``. Further digits would only show noise."""
+    if per_s is None:
+        return "-"
+    rounded = float(f"{per_s:.2g}")
+    return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:.2g}"
+
+
 def number(value: float | None) -> str:
     """A number with three significant digits and separators for thousands."""
     if value is None:

@@ -27,7 +27,7 @@ from pathlib import Path
 from benchmarks import machine
 from benchmarks.processes import Process, SubjectFailed
 from benchmarks.subject import Sample
-from benchmarks.tables import Table, number
+from benchmarks.tables import Table, number, rate
 from examples.ports import free_port
 
 SERVERS = 3
@@ -131,8 +131,12 @@ def sync_ms(folder: Path, count: int = 200) -> float:
 
 def per_s(samples: Samples, subject: Subject, depth: int) -> float | None:
     """Writes per second, the median of all rounds."""
-    found = [sample.count / sample.elapsed_s for sample in samples.get((subject.name, depth), [])]
+    found = _rates(samples, subject, depth)
     return statistics.median(found) if found else None
+
+
+def _rates(samples: Samples, subject: Subject, depth: int) -> list[float]:
+    return [sample.count / sample.elapsed_s for sample in samples.get((subject.name, depth), [])]
 
 
 def processor_us(samples: Samples, subject: Subject, depth: int) -> float | None:
@@ -155,8 +159,9 @@ def aims(samples: Samples, disk_ms: float) -> list[tuple[str, float | None, floa
     """The goals: a description, the figure, the target, and whether more is better."""
 
     def ratio(one: Subject, other: Subject, depth: int) -> float | None:
-        figure, base = per_s(samples, one, depth), per_s(samples, other, depth)
-        return figure / base if figure and base else None
+        rounds = zip(_rates(samples, one, depth), _rates(samples, other, depth), strict=False)
+        ratios = [figure / base for figure, base in rounds if figure and base]
+        return statistics.median(ratios) if ratios else None
 
     lone = p50_ms(samples, SYNCED)
     return [
@@ -212,7 +217,7 @@ def main() -> int:
     rows = [
         [
             subject.name,
-            *(number(per_s(samples, subject, depth)) for depth in DEPTHS),
+            *(rate(per_s(samples, subject, depth)) for depth in DEPTHS),
             number(p50_ms(samples, subject)),
             *(number(processor_us(samples, subject, depth)) for depth in DEPTHS[1:]),
         ]

@@ -26,7 +26,7 @@ def text(measurement: Measurement) -> str:
     tables = [_table(measurement, section) for section in Section]
     verdicts = [series.met for series in measurement.series.values() if series.met is not None]
     notes = [
-        f"{sum(verdicts)} of {len(verdicts)} goals met. Values are medians, and ratios are computed within a round.",
+        f"{sum(verdicts)} of {len(verdicts)} goals met. Figures and ratios are medians of the rounds.",
         hardware(),
         ", ".join(f"{name} {version}" for name, version in measurement.versions.items()),
     ]

@@ -77,7 +77,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except SubjectFailed as error:
         print(f"error: production call: {error}", file=sys.stderr)
         return 2
-    is_met = median(series.rates(RPCFW)) / median(series.rates("grpc.aio")) >= TARGET
+    rates = zip(series.rates(RPCFW), series.rates("grpc.aio"), strict=True)
+    is_met = median(ours / theirs for ours, theirs in rates) >= TARGET
     note = _NOTE.format_map(machine.described())
     print(dataclasses.replace(report.series_tables([series])[PRODUCTION], note=note).text())
     print(f"  Target against grpc.aio: {TARGET}x, {'met' if is_met else 'missed'}")

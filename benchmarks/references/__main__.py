@@ -20,7 +20,7 @@ from benchmarks import machine
 from benchmarks.catalog import Entry, Kind
 from benchmarks.processes import RunningSubject, SubjectFailed
 from benchmarks.subject import Task, Workload
-from benchmarks.tables import Table, number, times
+from benchmarks.tables import Table, rate, times
 
 IN_FLIGHT = 64
 TARGET = 5
@@ -65,7 +65,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for peer in PEERS:
             ratios = [ours / theirs for ours, theirs in zip(rates[OURS], rates[peer], strict=True)]
             ratio, spread = median(ratios), f"{times(min(ratios))} to {times(max(ratios))}"
-            medians = [number(median(rates[name])) for name in (OURS, peer)]
+            medians = [rate(median(rates[name])) for name in (OURS, peer)]
             verdict = f"{TARGET}x, {'met' if ratio >= TARGET else 'missed'}"
             rows.append([direction, peer, *medians, times(ratio), spread, verdict])
             is_met &= ratio >= TARGET

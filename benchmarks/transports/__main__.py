@@ -32,7 +32,6 @@ from benchmarks.transports.report import Row
 from benchmarks.transports.subjects import SUBJECTS, Case
 
 PAGE = ROOT / "docs/internals/benchmarks.md"
-PUBLISHED_PICTURE = ROOT / "docs/images/transports.svg"
 PICTURE = ROOT / "build/transports.svg"
 
 _WARM_UP_S = 0.05
@@ -104,7 +103,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         metavar="FILE",
         help="write the results as JSON to FILE, or print them instead of the table",
     )
-    parser.add_argument("--publish", action="store_true", help="rewrite the manual's table and picture")
+    parser.add_argument("--publish", action="store_true", help="rewrite the manual's table")
     chosen = parser.parse_args(arguments)
     selected = {name.strip() for name in chosen.only.split(",")}
     if unknown := selected - SUBJECTS.keys():
@@ -143,10 +142,11 @@ def _report(rows: Mapping[str, Row], chosen: argparse.Namespace) -> None:
         print(f"{table.text()}\n\n{notes}", flush=True)
         if chosen.json:
             _write(chosen.json, _to_json(rows))
-    _write(PUBLISHED_PICTURE if chosen.publish else PICTURE, picture.draw(rows.values()))
+    _write(PICTURE, picture.draw(rows.values()))
     if chosen.publish:
         page = PAGE.read_text(encoding="utf-8")
-        _write(PAGE, with_section(page, "transports: table", f"{body(table)}\n\n{notes}"))
+        relative = report.relative_table(rows.values(), baseline=rows["tcp"])
+        _write(PAGE, with_section(page, "transports: table", f"{body(relative)}\n\n{notes}"))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

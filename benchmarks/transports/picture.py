@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 
 from benchmarks.plots import BAD, FONT, GOOD, GREY
-from benchmarks.tables import number
+from benchmarks.tables import rate
 from benchmarks.transports.report import Row, microseconds
 
 _TITLE = "One small call over each transport of rpcfw"
@@ -30,7 +30,7 @@ def draw(rows: Collection[Row]) -> str:
         y = _TOP + index * _ROW_HEIGHT
         lines.append(f'<text x="{_LEFT - 12}" y="{y}" text-anchor="end">{row.title}</text>')
     lines += _heading(0, "Calls per second", "longer is better")
-    lines += _bars(0, [row.calls_per_s for row in rows], number, GOOD)
+    lines += _bars(0, [row.calls_per_s for row in rows], rate, GOOD)
     lines += _heading(1, "Latency of a single call", "shorter is better")
     lines += _bars(1, [row.latency_us for row in rows], microseconds, BAD)
     lines += _heading(2, "Server CPU time per call", "shorter is better")

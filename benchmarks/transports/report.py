@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from statistics import median
 
 from benchmarks import machine
+from benchmarks.report import comparison
 from benchmarks.results import Round
-from benchmarks.tables import Table, number, times
+from benchmarks.tables import Table, number, rate, ratio_note, times
 from benchmarks.transports.pacing import IN_FLIGHT
 from benchmarks.transports.subjects import Case
 
@@ -22,6 +23,7 @@ _HEADER = (
     "Rate vs. bare echo",
     "Range",
 )
+_RELATIVE_HEADER = ("Transport", "Rate", "Range", "Latency", "Server CPU", "Client CPU", "Rate vs. bare echo")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -94,7 +96,7 @@ def table(rows: Collection[Row]) -> Table:
     cells = [
         [
             row.title,
-            number(row.calls_per_s),
+            rate(row.calls_per_s),
             microseconds(row.latency_us),
             microseconds(row.server_cpu_us),
             microseconds(row.client_cpu_us),
@@ -106,18 +108,37 @@ def table(rows: Collection[Row]) -> Table:
     return Table(_TITLE, _HEADER, cells)
 
 
+def relative_table(rows: Collection[Row], baseline: Row) -> Table:
+    """Return the table with each figure relative to one row. The manual has the absolute figures in another table."""
+
+    def compared(row: Row, case: Case, figure: Callable[[Round], float | None]) -> list[str]:
+        ours = [figure(each) for each in row.rounds.get(case, ())]
+        return comparison(ours, [figure(each) for each in baseline.rounds[case]])
+
+    cells = [
+        [
+            row.title,
+            *compared(row, Case.RPCFW, lambda each: each.per_s),
+            compared(row, Case.LATENCY, lambda each: each.p50)[0],
+            compared(row, Case.RPCFW, lambda each: each.server_cpu_us)[0],
+            compared(row, Case.RPCFW, lambda each: each.client_cpu_us)[0],
+            times(row.rate_to_bare.median),
+        ]
+        for row in rows
+    ]
+    return Table(_TITLE, _RELATIVE_HEADER, cells)
+
+
 def notes(rows: Collection[Row]) -> str:
     """Return the list below the table: the cost of one-way calls, the rounds and the machine."""
     lines = [
-        f"- {row.title}: {times(ratio.median)} the server's CPU time for a call with a reply over TCP ({ratio.range})."
+        f"- {row.title}: the server uses {ratio.median:.2f} times the CPU time of a call with a reply over TCP "
+        f"({ratio.range})."
         for row in rows
         if (ratio := row.server_cpu_to_reply)
     ]
     rounds = min(len(row.rounds[Case.RPCFW]) for row in rows)
-    lines.append(
-        f"- Figures and ratios are medians of {rounds} rounds. "
-        "A range shows the lowest and the highest ratio within a round."
-    )
+    lines.append(f"- {ratio_note(rounds)}")
     hardware = "{cpu}, {cores} cores, {python}".format_map(machine.described())
     lines.append(f"- Measured on {hardware}, rpcfw {machine.versions()['rpcfw']}.")
     return "\n".join(lines)

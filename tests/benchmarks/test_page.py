@@ -9,6 +9,7 @@ from benchmarks.page import (
     BLOCKING_CLIENTS,
     HANDLERS,
     STARTED_SERVERS,
+    all_figures,
     filled,
     with_headline,
     with_too_few_rounds,
@@ -36,26 +37,36 @@ def complete_run():
 def test_the_summary_compares_rpcfw_with_the_other_libraries():
     results = made_up({(CALL, 64, RPCFW): [120], (CALL, 64, AWAITED): [100], (CALL, 64, "nats-py"): [30]})
     page = filled("<!-- summary -->\nold\n<!-- end of summary -->\n", results)
-    assert "| rpcfw | 120 |  |  |  |\n| nats-py | 30.0 | 4.00x | 4.00x to 4.00x |  |\n\n" in page
+    assert "| rpcfw | 120 |  |  |  |\n| nats-py | 30 | 4.00x | 4.00x to 4.00x |  |\n\n" in page
 
 
-def test_a_ratio_is_the_quotient_of_the_rates_beside_it_and_has_its_range_and_rounds():
+def test_a_ratio_is_the_median_of_its_rounds_and_has_their_range_and_number():
     results = made_up({(CALL, 64, RPCFW): [150, 160, 90], (CALL, 64, "grpc.aio"): [3, 2, 2]})
     results.series.append(series(PRODUCTION, "", {RPCFW: [10, 20, 40], "grpc.aio": [100, 400, 100]}))
     page = filled(
         "<!-- summary -->\n<!-- end of summary --><!-- production -->\n<!-- end of production -->", results
     )
-    assert "| grpc.aio | 2.00 | 75.0x | 45.0x to 80.0x |" in page
-    assert "| grpc.aio | 10,000 | 100 µs | 100 µs | 5.00x | 2.50x to 20.0x |" in page
+    assert "| grpc.aio | 2 | 50.0x | 45.0x to 80.0x |" in page
+    assert "| grpc.aio | 10,000 | 100 µs | 100 µs | 10.0x | 2.50x to 20.0x |" in page
     assert page.count("medians of 3 rounds") == 2
+
+
+def test_the_manual_and_the_full_report_show_the_same_rounded_rate_and_ratio():
+    results = made_up(
+        {(CALL, 64, RPCFW): [102_708, 160_000, 90_000], (CALL, 64, "grpc.aio"): [3000, 2000, 2428]}
+    )
+    for text in (filled("<!-- summary -->\n<!-- end of summary -->", results), all_figures(results)):
+        assert "| 100,000 |" in text
+        assert "| 2,400 |" in text
+        assert "| 37.1x |" in text
 
 
 def test_the_summary_shows_handlers_that_suspend_or_build_their_result():
     rates = {RPCFW: [120], "rpcfw, handlers that wait": [60], "rpcfw, built": [80]}
     results = made_up({(CALL, 64, name): rate for name, rate in rates.items()})
     page = filled("<!-- summary -->\n<!-- end of summary -->", results)
-    assert "| rpcfw, handler suspends | 60.0 | 2.00x |" in page
-    assert "| rpcfw, handler builds its result | 80.0 | 1.50x |" in page
+    assert "| rpcfw, handler suspends | 60 | 2.00x |" in page
+    assert "| rpcfw, handler builds its result | 80 | 1.50x |" in page
 
 
 @pytest.mark.parametrize(("rate", "is_shown"), [(30, True), (10, False)])
@@ -159,8 +170,8 @@ def test_a_run_with_too_few_successful_rounds_is_not_published(monkeypatch, caps
 
 def test_the_links_and_images_of_the_reports_work_on_the_site():
     convert = runpy.run_path(str(ROOT / ".ci/site_pages.py"))["convert_links"]
-    text = "![chart](../docs/images/transports.svg) [report](results/README.md#workers)"
-    site = {"images/transports.svg", "benchmarks/results/README.md"}
+    text = "![chart](../docs/images/chart.svg) [report](results/README.md#workers)"
+    site = {"images/chart.svg", "benchmarks/results/README.md"}
     assert convert(text, "benchmarks/README.md", site) == text.replace("docs/", "")
 
 

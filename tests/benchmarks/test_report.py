@@ -34,7 +34,7 @@ def found(results: Results, id: str) -> dict[str, Criterion]:
 
 def test_every_figure_is_shown_with_its_ratios() -> None:
     row = next(line for line in whole(example()).splitlines() if line.strip().startswith("grpc.aio"))
-    assert row.split() == ["grpc.aio", "8.00", "0.040x", "30.0x", "0%"]
+    assert row.split() == ["grpc.aio", "8", "0.040x", "30.0x", "0%"]
 
 
 def test_throughput_is_labelled_in_a_latency_table() -> None:

@@ -8,9 +8,10 @@ import pytest
 
 from benchmarks import page
 from benchmarks.processes import SubjectFailed
+from benchmarks.results import Round
 from benchmarks.subject import Sample
 from benchmarks.transports import __main__ as command
-from benchmarks.transports import pacing
+from benchmarks.transports import pacing, report
 from benchmarks.transports.subjects import SUBJECTS, Case
 from tests.benchmarks.results import made_up
 
@@ -45,7 +46,6 @@ def turns(monkeypatch, tmp_path):
     monkeypatch.setattr(command, "RunningSubject", Running)
     monkeypatch.setattr(command, "PAGE", tmp_path / "page.md")
     monkeypatch.setattr(command, "PICTURE", tmp_path / "build/picture.svg")
-    monkeypatch.setattr(command, "PUBLISHED_PICTURE", tmp_path / "published.svg")
     monkeypatch.setattr("signal.signal", lambda *_: None)
     return measured
 
@@ -56,10 +56,9 @@ def test_a_plain_run_prints_the_table_and_leaves_the_manual_alone(turns, capsys)
     output = " ".join(capsys.readouterr().out.split())
     assert "Unix socket 1,000 50.0 µs 2.00 µs 3.00 µs 0.25x" in output
     assert "One-way, UDP 1,000 - 2.00 µs 3.00 µs 0.25x" in output
-    assert "One-way, UDP: 0.50x" in output
+    assert "One-way, UDP: the server uses 0.50 times" in output
     assert "Unix socket" in ElementTree.parse(command.PICTURE).getroot().itertext()
     assert command.PAGE.read_bytes() == before
-    assert not command.PUBLISHED_PICTURE.exists()
 
 
 def test_the_selected_rows_take_turns(turns):
@@ -79,9 +78,20 @@ def test_json_goes_to_standard_output_or_a_file(turns, capsys, tmp_path):
 
 def test_the_published_table_survives_the_main_benchmark(turns):
     assert command.main(["--publish"]) == 0
-    assert "| TLS | 1,000 |" in page.filled(command.PAGE.read_text("utf-8"), made_up({}))
+    assert "| TLS | 1.00x |" in page.filled(command.PAGE.read_text("utf-8"), made_up({}))
     assert "medians of 7 rounds" in command.PAGE.read_text("utf-8").partition("<!-- transports: table -->")[2]
-    assert command.PUBLISHED_PICTURE.exists()
+
+
+def test_the_manual_shows_each_transport_relative_to_tcp():
+    def row(title, sample):
+        samples = {**SAMPLES, Case.RPCFW: sample}
+        return report.summarize(title, {case: [Round.of(each)] for case, each in samples.items()})
+
+    tcp = row("TCP", SAMPLES[Case.RPCFW])
+    tls = row("TLS", Sample(500, 1.0, client_cpu_s=0.006, server_cpu_s=0.003))
+    assert report.relative_table([tls], tcp).rows == [
+        ["TLS", "0.50x", "0.50x to 0.50x", "1.00x", "3.00x", "4.00x", "0.12x"]
+    ]
 
 
 def test_a_system_may_not_report_the_cpu_time_of_the_server(turns, monkeypatch):
