@@ -1,5 +1,6 @@
 """The client reference shows a working way to reach each async feature from synchronous code."""
 
+import functools
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -38,28 +39,55 @@ def test_the_comparison_has_every_public_name(cls):
     assert public - set(re.findall(r"(\w+)`", SECTION)) == set()
 
 
-def test_each_line_of_the_table_runs(tmp_path, monkeypatch):
+@pytest.fixture
+def client(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    Path("stock.csv").write_bytes(b"tea,3")
-    table = SECTION.partition("| From synchronous code |")[2].partition("\n\n")[0]
-    lines = re.findall(r"`((?:\w+ = )?client\.[^`]+)`", table)
-    [definitions] = [block.text for block in blocks_of(PAGE) if "def subscribe" in block.text]
-    names = {"rpcfw": rpcfw, "Stock": Stock}
-    names |= {each.__name__: each for each in (generic_stub, services_of, read_file, write_file)}
-    results = []
+    with rpcfw.blocking.serve(Stock()) as server, rpcfw.blocking.connect(server.endpoint) as client:
+        yield client
 
-    with (
-        rpcfw.blocking.BlockingServer(naming.serve("tcp://127.0.0.1:0")) as registry,
-        rpcfw.blocking.serve(Stock()) as server,
-        rpcfw.blocking.connect(server.endpoint) as client,
-    ):
-        names |= {"server": server, "client": client, "url": f"rpcfw://127.0.0.1:{registry.endpoint.port}"}
-        exec(definitions, names)
-        for line in lines:
-            target, _, expression = line.rpartition(" = ")
-            results.append(eval(expression, names))
-            names[target] = results[-1]
-        client.run(names["events"].aclose)
 
-    assert all(expected in results for expected in (3, ["tea"], "tea", 5))
+def test_the_examples_run(client):
+    names = {"client": client, "Stock": Stock, "write_file": write_file, "functools": functools}
+    for block in blocks_of(PAGE):
+        if block.text in SECTION:
+            exec(block.text, names)
+    assert (names["size"], names["counts"]) == (5, [3, 3])
     assert Path("copy.csv").read_bytes() == b"tea,3"
+    assert client.stub(Stock).upload(read_file("copy.csv")) == 5
+
+
+def test_generic_stubs_and_the_state_of_a_client_are_reached_through_run(client):
+    async def inspect():
+        generic = await generic_stub(client.client, "shop.Stock")
+        assert await generic.call("left", sku="tea") == 3
+        assert [sku async for sku in generic.stream("skus")] == ["tea"]
+        assert await services_of(client.client)
+        client.client.watch(Stock)
+        return len(client.client.nodes), len(client.client.channels), dict(client.client.event_counts)
+
+    assert client.run(inspect) == (1, 1, {})
+
+
+def test_a_subscription_can_be_read_in_several_runs(client):
+    async def subscribe():
+        events = client.client.stub(Stock).skus()
+        await rpcfw.wait_started(events)
+        return events
+
+    async def next_event():
+        return await anext(events, None)
+
+    events = client.run(subscribe)
+    assert [client.run(next_event), client.run(next_event)] == ["tea", None]
+
+
+def test_a_registry_is_reached_through_run(client):
+    async def list_services():
+        registry = rpcfw.open_registry(f"rpcfw://127.0.0.1:{server.endpoint.port}")
+        try:
+            return await registry.services()
+        finally:
+            await registry.close()
+
+    with rpcfw.blocking.BlockingServer(naming.serve("tcp://127.0.0.1:0")) as server:
+        assert client.run(list_services) == frozenset()

@@ -19,7 +19,7 @@ _SHORT_VERSION = re.compile(r"(?i)\b(?:rpcfw|releases?|versions?)\s+(\d+\.\d+)")
 def old_releases_in(text: str) -> set[str]:
     """Return the minor versions in a text that precede the changelog's latest one."""
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    latest, *earlier = re.findall(r"(?m)^## \[(\d+\.\d+)\.\d+\]", changelog)
+    latest, *earlier = re.findall(r"(?m)^## (\d+\.\d+)\.\d+ ", changelog)
     named = {*_FULL_VERSION.findall(text), *_SHORT_VERSION.findall(text)}
     return named.intersection(earlier) - {latest}
 
