@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from rpcfw._core.call import Call
 from rpcfw._core.results import context_of
 from rpcfw._core.text.logs import get_logger
-from rpcfw._protocols.dispatcher import PoolShare
+from rpcfw._protocols.dispatcher import PoolShare, PoolTimer
 from rpcfw._server.processes.object_copy import PoolState
 from rpcfw._server.servicers.threads import ServicerPool
 from rpcfw._server.thread_pool import ThreadPool
@@ -51,10 +51,25 @@ async def wait_for_abandoned(work: asyncio.Future[Any]) -> None:
         raise
 
 
-def note_pool_use(call: Call) -> None:
-    """Let the backlog measure a one-way call's time in its pool, without that of middleware and async providers."""
+def start_pool_timer(call: Call) -> PoolTimer | None:
+    """Start measuring a one-way call's time in its pool for the backlog. Returns None for other calls."""
     if call.method.oneway and (context := context_of(call)) is not None:
-        context._enter_pool()
+        return context._enter_pool()
+    return None
+
+
+def timed(call: Call, work: Callable[[], Any]) -> Callable[[], Any]:
+    """Return a job for the thread pool. That of a one-way call stops its timer in the thread, as soon as it ends."""
+    if not call.method.oneway or (timer := start_pool_timer(call)) is None:
+        return work
+
+    def run() -> Any:
+        try:
+            return work()
+        finally:
+            timer.stop()
+
+    return run
 
 
 def _default_pool_size() -> int:
@@ -128,8 +143,11 @@ class Executors:
         return self._servicer_threads
 
     @contextlib.asynccontextmanager
-    async def reserve_thread(self) -> AsyncIterator[Executor]:
-        """Wait for a thread that only the caller uses. There are as many of these as the pool has threads."""
+    async def reserve_thread(self, pool_timer: PoolTimer | None = None) -> AsyncIterator[Executor]:
+        """Wait for a thread that only the caller uses. There are as many of these as the pool has threads.
+
+        `pool_timer` is stopped when the thread is released.
+        """
         loop = asyncio.get_running_loop()
         is_full = self._reservations.locked()
         # A short wait is normal under load. A long one usually means that streams hold all threads.
@@ -151,6 +169,8 @@ class Executors:
             elif thread is not None:
                 self._idle_reservable_threads.append(thread)
             self._reservations.release()
+            if pool_timer is not None:
+                pool_timer.stop()
 
     def _report_long_wait(self) -> None:
         if not self._has_warned:

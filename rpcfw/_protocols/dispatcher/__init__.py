@@ -7,7 +7,7 @@ calls, enforces deadlines and memory limits, handles cancellation, and notifies 
 from rpcfw._protocols.dispatcher.context import ServerContext
 from rpcfw._protocols.dispatcher.dispatcher import Dispatcher
 from rpcfw._protocols.dispatcher.methods import ServedMethod
-from rpcfw._protocols.dispatcher.pool_shares import PoolShare
+from rpcfw._protocols.dispatcher.pool_shares import PoolShare, PoolTimer
 from rpcfw._protocols.dispatcher.protocol import ServerProtocol
 
-__all__ = ["Dispatcher", "PoolShare", "ServedMethod", "ServerContext", "ServerProtocol"]
+__all__ = ["Dispatcher", "PoolShare", "PoolTimer", "ServedMethod", "ServerContext", "ServerProtocol"]

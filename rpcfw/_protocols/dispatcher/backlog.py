@@ -18,7 +18,7 @@ from rpcfw._core.budget import Budget
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.speedups import Counts
 from rpcfw._protocols.dispatcher.context import ServerContext
-from rpcfw._protocols.dispatcher.pool_shares import PoolShare
+from rpcfw._protocols.dispatcher.pool_shares import PoolShare, PoolTimer
 from rpcfw.errors import Code, RpcError
 
 _BUDGET_DIVISOR = 4
@@ -141,14 +141,14 @@ class Backlog:
         if work not in self.running:
             self.running[work] = _Running(path, pool, 0 if pool is None else pool.take(path))
 
-    def remove_running(self, work: Hashable, entered_pool_at: float | None = None) -> None:
+    def remove_running(self, work: Hashable, timer: PoolTimer | None = None) -> None:
         """Stop counting a call that has ended. Calls that were never counted are ignored."""
         call = self.running.pop(work, None)
         if call is None or call.pool is None:
             return
         call.pool.give(call.parts)
-        if entered_pool_at is not None:
-            call.pool.record(call.path, asyncio.get_running_loop().time() - entered_pool_at)
+        if timer is not None:
+            call.pool.record(call.path, timer.stop())
         if self._blocked.get(call.pool):
             self.schedule()
 

@@ -7,11 +7,42 @@ call therefore only counts as a part of a worker.
 
 from __future__ import annotations
 
+import asyncio
+import time
+
 _PARTS = 8
 """A worker takes at most this many calls at a time."""
 _LONG_S = 0.05
 """A call that spends this much time in the pool counts as a whole worker."""
 _SMOOTHING = 0.1
+
+
+class PoolTimer:
+    """Adds up the time for which a call waits for a worker or uses it.
+
+    Middleware, async providers and a busy event loop must not count, or short calls would leave the pool idle.
+    """
+
+    __slots__ = ("_clock", "_started_at", "_total_s")
+
+    def __init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        # A worker thread must not read uvloop's clock. A simulation has no threads, and needs its virtual time.
+        self._clock = loop.time if getattr(loop, "is_simulated", False) else time.monotonic
+        self._started_at: float | None = None
+        self._total_s = 0.0
+
+    def start(self) -> None:
+        """Note that the call asks for a worker."""
+        if self._started_at is None:
+            self._started_at = self._clock()
+
+    def stop(self) -> float:
+        """Note that the call has released its worker, and return its total time. The worker's thread may call this."""
+        started_at, self._started_at = self._started_at, None
+        if started_at is not None:
+            self._total_s += self._clock() - started_at
+        return self._total_s
 
 
 class PoolShare:

@@ -357,3 +357,73 @@ def test_a_request_that_waits_for_the_worker_of_another_connection_runs_or_is_re
     assert rpcfw.testing.run(scenario) == entries
     assert count_lost(caplog) == 2 - entries
     assert not [record for record in caplog.records if record.exc_info]
+
+
+async def slow_commit():
+    yield
+    await asyncio.sleep(1)
+
+
+def settings() -> None:
+    pass
+
+
+def slow_audit(handler):
+    async def handle(call):
+        await handler(call)
+        await asyncio.sleep(1)
+
+    return handle
+
+
+@rpcfw.service("tests.one_way.Journal")
+class Journal:
+    """Its calls take a second, of which they spend no time in their pool."""
+
+    @rpcfw.method(oneway=True)
+    def commit(self, _: None = rpcfw.Depends(slow_commit)) -> None:
+        pass
+
+    @rpcfw.method(oneway=True)
+    def look_up(self, _: None = rpcfw.Depends(settings), __: None = rpcfw.Depends(slow_lookup)) -> None:
+        pass
+
+    @rpcfw.method(oneway=True)
+    def thread(self) -> None:
+        pass
+
+    @rpcfw.method(oneway=True)
+    def reserved(self, _: None = rpcfw.Depends(session)) -> None:
+        pass
+
+    @rpcfw.method(oneway=True, offload="process")
+    def process(self) -> None:
+        pass
+
+    @rpcfw.method(oneway=True)
+    def commit_in_session(
+        self, _: None = rpcfw.Depends(session), __: None = rpcfw.Depends(slow_commit)
+    ) -> None:
+        """Keep a thread for the whole second."""
+
+
+@pytest.mark.parametrize(
+    ("method", "calls"),
+    [("commit", 16), ("look_up", 16), *((pool, 16) for pool in POOLS), ("commit_in_session", 2)],
+)
+def test_a_call_is_only_long_if_it_keeps_its_worker_for_long(method, calls):
+    async def scenario():
+        harness = Harness("mem")
+        limit = limits(threads=2, processes=2, connection=ConnectionLimits(max_streams=4 * calls))
+        middleware = [slow_audit] if method in POOLS else []
+        server = await harness.serve(Journal(), limits=limit, middleware=middleware)
+        send = getattr(harness.connect(server, timeout_s=None).stub(Journal), method)
+        for _ in range(500):
+            await send()
+        await asyncio.sleep(25.5)
+        running = server.running
+        await asyncio.sleep(500)
+        await harness.close()
+        return running
+
+    assert rpcfw.testing.run(scenario) == calls
