@@ -54,8 +54,15 @@ async def wait_for_abandoned(work: asyncio.Future[Any]) -> None:
 def start_pool_timer(call: Call) -> PoolTimer | None:
     """Start measuring a one-way call's time in its pool for the backlog. Returns None for other calls."""
     if call.method.oneway and (context := context_of(call)) is not None:
-        return context._enter_pool()
+        timer: PoolTimer | None = context._enter_pool()
+        return timer
     return None
+
+
+def leave_pool(call: Call, pool: PoolShare) -> None:
+    """Let the backlog start the next one-way call for a pool, although this one may not have ended."""
+    if call.method.oneway and (context := context_of(call)) is not None:
+        context._leave_pool(pool)
 
 
 def timed(call: Call, work: Callable[[], Any]) -> Callable[[], Any]:
@@ -143,11 +150,9 @@ class Executors:
         return self._servicer_threads
 
     @contextlib.asynccontextmanager
-    async def reserve_thread(self, pool_timer: PoolTimer | None = None) -> AsyncIterator[Executor]:
-        """Wait for a thread that only the caller uses. There are as many of these as the pool has threads.
-
-        `pool_timer` is stopped when the thread is released.
-        """
+    async def reserve_thread(self, call: Call) -> AsyncIterator[Executor]:
+        """Wait for a thread that only one call uses. There are as many of these as the pool has threads."""
+        start_pool_timer(call)
         loop = asyncio.get_running_loop()
         is_full = self._reservations.locked()
         # A short wait is normal under load. A long one usually means that streams hold all threads.
@@ -169,8 +174,7 @@ class Executors:
             elif thread is not None:
                 self._idle_reservable_threads.append(thread)
             self._reservations.release()
-            if pool_timer is not None:
-                pool_timer.stop()
+            leave_pool(call, self.reserved_share)
 
     def _report_long_wait(self) -> None:
         if not self._has_warned:

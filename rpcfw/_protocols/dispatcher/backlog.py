@@ -143,13 +143,25 @@ class Backlog:
 
     def remove_running(self, work: Hashable, timer: PoolTimer | None = None) -> None:
         """Stop counting a call that has ended. Calls that were never counted are ignored."""
-        call = self.running.pop(work, None)
-        if call is None or call.pool is None:
+        if (call := self.running.pop(work, None)) is not None:
+            self._release_worker(call, timer)
+
+    def leave_pool(self, context: ServerContext, pool: PoolShare, timer: PoolTimer) -> None:
+        """Free the worker of a call that needs its pool no longer, but may still wait for cleanup or middleware."""
+        call = self.running.get(context)
+        if call is None:  # it may still be counted later, as one of the first calls of a burst
+            timer.stop()
+        elif call.pool is pool:
+            self._release_worker(call, timer)
+
+    def _release_worker(self, call: _Running, timer: PoolTimer | None) -> None:
+        pool, call.pool = call.pool, None
+        if pool is None:
             return
-        call.pool.give(call.parts)
+        pool.give(call.parts)
         if timer is not None:
-            call.pool.record(call.path, timer.stop())
-        if self._blocked.get(call.pool):
+            pool.record(call.path, timer.stop())
+        if self._blocked.get(pool):
             self.schedule()
 
     def count_until_done(self, context: ServerContext, work: asyncio.Future[Any]) -> None:

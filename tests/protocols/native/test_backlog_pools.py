@@ -409,18 +409,21 @@ class Journal:
 
 @pytest.mark.parametrize(
     ("method", "calls"),
-    [("commit", 16), ("look_up", 16), *((pool, 16) for pool in POOLS), ("commit_in_session", 2)],
+    [("commit", 40), ("look_up", 16), *((pool, 40) for pool in POOLS), ("commit_in_session", 2)],
 )
-def test_a_call_is_only_long_if_it_keeps_its_worker_for_long(method, calls):
+def test_a_call_only_counts_for_a_worker_until_it_has_left_its_pool(method, calls):
+    """Two workers take two long calls or 16 short ones. Calls that have left the pool only count for `max_streams`."""
+
     async def scenario():
         harness = Harness("mem")
-        limit = limits(threads=2, processes=2, connection=ConnectionLimits(max_streams=4 * calls))
+        max_streams = min(40, 4 * calls)  # the first calls must not wait so long that the server warns
+        limit = limits(threads=2, processes=2, connection=ConnectionLimits(max_streams=max_streams))
         middleware = [slow_audit] if method in POOLS else []
         server = await harness.serve(Journal(), limits=limit, middleware=middleware)
         send = getattr(harness.connect(server, timeout_s=None).stub(Journal), method)
-        for _ in range(500):
+        for _ in range(400):
             await send()
-        await asyncio.sleep(25.5)
+        await asyncio.sleep(8.5)
         running = server.running
         await asyncio.sleep(500)
         await harness.close()
