@@ -149,9 +149,7 @@ class Backlog:
     def leave_pool(self, context: ServerContext, pool: PoolShare, timer: PoolTimer) -> None:
         """Free the worker of a call that needs its pool no longer, but may still wait for cleanup or middleware."""
         call = self.running.get(context)
-        if call is None:  # it may still be counted later, as one of the first calls of a burst
-            timer.stop()
-        elif call.pool is pool:
+        if call is not None and call.pool is pool:
             self._release_worker(call, timer)
 
     def _release_worker(self, call: _Running, timer: PoolTimer | None) -> None:

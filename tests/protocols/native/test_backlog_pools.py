@@ -430,3 +430,23 @@ def test_a_call_only_counts_for_a_worker_until_it_has_left_its_pool(method, call
         return running
 
     assert rpcfw.testing.run(scenario) == calls
+
+
+def test_the_first_calls_of_a_burst_take_no_worker_if_their_methods_have_returned():
+    async def scenario():
+        harness = Harness("mem")
+        limit = limits(threads=2, connection=ConnectionLimits(max_streams=10))
+        server = await harness.serve(Journal(), limits=limit)
+        stub = harness.connect(server).stub(Journal)
+        for _ in range(8):
+            await stub.commit()
+        await asyncio.sleep(0.1)
+        for _ in range(100):
+            await stub.thread()
+        await asyncio.sleep(0.1)
+        waiting = bool(server._dispatcher.backlog)
+        await asyncio.sleep(5)
+        await harness.close()
+        return waiting
+
+    assert not rpcfw.testing.run(scenario)
