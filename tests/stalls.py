@@ -1,7 +1,6 @@
 """Runs a command, and pauses its processes at random, as a busy host does: ``make test-stalled``.
 
-A test that fails only this way depends on the real clock and is flaky. Linux only. A test that pauses a process
-itself may fail spuriously, because this tool can resume that process.
+A test that fails only this way depends on the real clock and is flaky. Linux only.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ import argparse
 import contextlib
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -54,8 +54,20 @@ def pause(pid: int) -> int | None:
     return process
 
 
+def is_paused_again(process: int) -> bool:
+    """Return whether a test has paused a process that was already paused. Its signal then stays pending."""
+    try:
+        pid = re.findall(r"Pid:\s+(\S+)", Path(f"/proc/self/fdinfo/{process}").read_text())[0]
+        pending = re.findall(r"ShdPnd:\s+(\w+)", Path(f"/proc/{pid}/status").read_text())[0]
+        return status(pid)[0] == "T" and bool(int(pending, 16) >> (signal.SIGSTOP - 1) & 1)
+    except (OSError, IndexError):
+        return False
+
+
 def resume(process: int) -> None:
-    send(process, signal.SIGCONT)
+    """End a pause, unless a test wants it to last."""
+    if not is_paused_again(process):
+        send(process, signal.SIGCONT)
     os.close(process)
 
 

@@ -231,19 +231,6 @@ async def test_clients_that_start_together_see_all_servers_in_their_first_snapsh
     assert await asyncio.gather(*(first_snapshot(place) for _ in range(5))) == [three] * 5
 
 
-@pytest.mark.slow
-async def test_services_right_after_one_another_are_all_named(place: NetworkPlace, group: str) -> None:
-    names = {"shop.Orders", "shop.Stock"}
-    async with (
-        Dying(place.url),
-        opened(place) as server,
-        server.register(registration(7002, service="shop.Stock")),
-    ):
-        for _ in range(5):
-            async with opened(place) as client, asyncio.timeout(FIRST_SNAPSHOT_S):
-                assert await client.services() == names
-
-
 @pytest.mark.parametrize("fault", ["slow", "lost"])
 async def test_a_server_that_answers_late_or_only_when_asked_again_is_in_the_first_snapshot(
     place: NetworkPlace, three: frozenset[Registration], fault: str

@@ -91,6 +91,15 @@ async def test_without_servers_the_first_snapshot_is_empty_after_a_second_of_que
     assert client.times_of("one-shot query") == about([0, 0.08, 0.16, 0.32, 0.64])
 
 
+async def test_clients_that_list_services_right_after_one_another_all_get_every_name(lan, virtual_clock):
+    await lan.host("10.0.0.1/24").register(ONE)
+    await lan.host("10.0.0.2/24").register(TWO, service="shop.Stock")
+    for _ in range(5):
+        client = lan.host(CLIENT)
+        assert await client.services() == {ORDERS, "shop.Stock"}
+        await client.registry.close()
+
+
 async def test_listing_services_waits_a_second_for_the_first_server(lan, virtual_clock):
     server = lan.host("10.0.0.1/24")
     await server.register(ONE)

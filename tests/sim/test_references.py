@@ -132,6 +132,7 @@ def test_every_reference_is_released_exactly_once(number):
 
 
 @pytest.mark.long
+@pytest.mark.time_limit(900)
 @pytest.mark.usefixtures("small_heap")
 @pytest.mark.parametrize("first", range(0, 1000, 100))
 def test_every_reference_is_released_exactly_once_with_1000_seeds(first):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import sys
 from functools import partial
@@ -208,15 +209,24 @@ async def test_writes_survive_the_killing_of_all_processes(tmp_path):
                     found.append(address)
         return found
 
+    async def write(key: str, value: str) -> None:
+        """Write until it is confirmed. A master that the system pauses for a second loses its lease."""
+        while True:
+            with contextlib.suppress(NotCommitted):
+                await store.write(key, value)
+                return
+
     try:
         await asyncio.gather(*map(start, (failover, *servers)))
         async with connect(servers) as client:
             store = client.stub(StoreService)
-            await store.write("tea", "3")
-            (master,) = await masters()
+            await write("tea", "3")
+            while len(found := await masters()) != 1:
+                await asyncio.sleep(0.05)
+            (master,) = found
             await kill(master)
             assert await store.read("tea") == "3"
-            await store.write("milk", "4")
+            await write("milk", "4")
             await start(master)
             for address in processes:
                 await kill(address)
