@@ -141,24 +141,27 @@ class Backlog:
         if work not in self.running:
             self.running[work] = _Running(path, pool, 0 if pool is None else pool.take(path))
 
-    def remove_running(self, work: Hashable, timer: PoolTimer | None = None) -> None:
-        """Stop counting a call that has ended. Calls that were never counted are ignored."""
+    def remove_running(self, work: Hashable, pool_s: float | None = None) -> None:
+        """Stop counting a call that has ended. Calls that were never counted are ignored.
+
+        `pool_s` is the time that the call has spent in its pool, or None if that is unknown.
+        """
         if (call := self.running.pop(work, None)) is not None:
-            self._release_worker(call, timer)
+            self._release_worker(call, pool_s)
 
     def leave_pool(self, context: ServerContext, pool: PoolShare, timer: PoolTimer) -> None:
         """Free the worker of a call that needs its pool no longer, but may still wait for cleanup or middleware."""
         call = self.running.get(context)
         if call is not None and call.pool is pool:
-            self._release_worker(call, timer)
+            self._release_worker(call, timer.stop())
 
-    def _release_worker(self, call: _Running, timer: PoolTimer | None) -> None:
+    def _release_worker(self, call: _Running, pool_s: float | None) -> None:
         pool, call.pool = call.pool, None
         if pool is None:
             return
         pool.give(call.parts)
-        if timer is not None:
-            pool.record(call.path, timer.stop())
+        if pool_s is not None:
+            pool.record(call.path, pool_s)
         if self._blocked.get(pool):
             self.schedule()
 

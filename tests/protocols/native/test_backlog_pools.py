@@ -370,7 +370,8 @@ def settings() -> None:
 
 def slow_audit(handler):
     async def handle(call):
-        await handler(call)
+        if call.method.name != "duplicate":
+            await handler(call)
         await asyncio.sleep(1)
 
     return handle
@@ -387,6 +388,10 @@ class Journal:
     @rpcfw.method(oneway=True)
     def look_up(self, _: None = rpcfw.Depends(settings), __: None = rpcfw.Depends(slow_lookup)) -> None:
         pass
+
+    @rpcfw.method(oneway=True)
+    def duplicate(self) -> None:
+        """Never run, because the middleware skips it."""
 
     @rpcfw.method(oneway=True)
     def thread(self) -> None:
@@ -409,7 +414,13 @@ class Journal:
 
 @pytest.mark.parametrize(
     ("method", "calls"),
-    [("commit", 40), ("look_up", 16), *((pool, 40) for pool in POOLS), ("commit_in_session", 2)],
+    [
+        ("commit", 40),
+        ("look_up", 16),
+        ("duplicate", 16),
+        *((pool, 40) for pool in POOLS),
+        ("commit_in_session", 2),
+    ],
 )
 def test_a_call_only_counts_for_a_worker_until_it_has_left_its_pool(method, calls):
     """Two workers take two long calls or 16 short ones. Calls that have left the pool only count for `max_streams`."""
@@ -418,7 +429,7 @@ def test_a_call_only_counts_for_a_worker_until_it_has_left_its_pool(method, call
         harness = Harness("mem")
         max_streams = min(40, 4 * calls)  # the first calls must not wait so long that the server warns
         limit = limits(threads=2, processes=2, connection=ConnectionLimits(max_streams=max_streams))
-        middleware = [slow_audit] if method in POOLS else []
+        middleware = [slow_audit] if method in (*POOLS, "duplicate") else []
         server = await harness.serve(Journal(), limits=limit, middleware=middleware)
         send = getattr(harness.connect(server, timeout_s=None).stub(Journal), method)
         for _ in range(400):
