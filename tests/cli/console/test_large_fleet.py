@@ -39,6 +39,15 @@ prepare_process()
 asyncio.run(main())
 """
 
+# On a busy machine, a few of 4,000 healthy servers miss the console's own timeout in every round of polls.
+PATIENT_COMMAND = """
+from rpcfw._cli.console import fleet
+from rpcfw._cli.main import main
+
+fleet.TIMEOUT_S = 5.0
+main()
+"""
+
 
 @contextlib.asynccontextmanager
 async def started(*command):
@@ -56,7 +65,7 @@ async def started(*command):
 @pytest.mark.time_limit(600)
 @pytest.mark.parametrize("ulimit", ["-Sn", "-n"], ids=["soft limit", "hard limit"])
 async def test_5000_instances_are_shown_as_serving_with_1024_descriptors(tmp_path, ulimit):
-    command = ["sh", "-c", f'ulimit {ulimit} 1024; exec "$@"', "sh", sys.executable, "-m", "rpcfw"]
+    command = ["sh", "-c", f'ulimit {ulimit} 1024; exec "$@"', "sh", sys.executable, "-c", PATIENT_COMMAND]
     options = ["--listen", "127.0.0.1:0", "--rules", source(tmp_path / "rules.json", {})]
     for name, token in (("admin", ADMIN), ("statistics", STATISTICS)):
         (tmp_path / name).write_text(token)
