@@ -40,7 +40,7 @@ TIME_LIMIT_S = 180.0
 """A test that takes longer is considered hung. The limit is generous, to allow for slow machines."""
 GRACE_S = 30.0
 """Extra time before a hung test aborts the whole run. An exception cannot interrupt C code that hangs."""
-YOUNG_COLLECTIONS = 150
+YOUNG_COLLECTIONS = 500
 """After this many young collections, all garbage is collected before the next test."""
 MAX_TEMP_ROOT_BYTES = 20
 """`tmp_path` and a socket's name add about 80 bytes to the temporary folder, and macOS allows 103 in total."""
@@ -67,7 +67,9 @@ def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> M
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Keep `tmp_path` short enough for Unix sockets, and prepare stderr and SIGINT."""
+    """Keep `tmp_path` short enough for Unix sockets, and prepare stderr, SIGINT and pytest subprocesses."""
+    # Each pytest that a test starts would spend seconds on loading this plugin, which no test uses.
+    os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} -p no:schemathesis"
     if not WINDOWS and len(os.path.realpath(tempfile.gettempdirb())) > MAX_TEMP_ROOT_BYTES:
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
     # The stack dump of a hung run must bypass output capturing.

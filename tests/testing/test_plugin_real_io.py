@@ -51,7 +51,8 @@ async def url(request):
 def test_the_example_passes_and_virtual_time_fails_with_a_hint(pytester, url):
     virtual = EXAMPLE.replace("(rpcfw_memory)", "(rpcfw_memory, virtual_clock)")
     pytester.makepyfile(app=APP.format(url=url), test_app=EXAMPLE, test_virtual=virtual)
-    result = pytester.runpytest_subprocess("-v", "-p", "no:asyncio", "-p", "no:anyio", "--tb=short")
+    disabled = ("-p", "no:asyncio", "-p", "no:anyio", "-p", "no:schemathesis")
+    result = pytester.runpytest_subprocess("-v", *disabled, "--tb=short")
     result.assert_outcomes(passed=1, failed=1)
     result.stdout.fnmatch_lines(
         ["test_app.py::test_hello PASSED*", "E*'virtual_clock' forbids real I/O*remove that fixture*"]
