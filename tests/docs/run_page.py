@@ -210,7 +210,11 @@ class Page:
         assert process.stdout is not None
         printed = ""
         while not matches(expected, self._ports.shown(printed)):
-            line = await process.stdout.readline()
+            try:
+                line = await process.stdout.readline()
+            except asyncio.CancelledError as timeout:
+                timeout.add_note(f"{self._at(block)}: {command!r} has only printed\n{printed}")
+                raise
             if not line:
                 raise Mismatch(f"{self._at(block)}: {command!r} ended before it printed that\n{printed}")
             printed += line.decode()

@@ -114,7 +114,8 @@ async def run(address: str, servers: Sequence[str], folder: Path, token: str, jo
                     return
                 waiting.remove(joining)
                 joining.result()
-            print(f"{address} serves; its log is in {folder}", flush=True)
+            # Unbuffered, `print` writes `end` separately, which mixes the lines of servers that share a terminal.
+            print(f"{address} serves; its log is in {folder}\n", end="", flush=True)
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in waiting:
