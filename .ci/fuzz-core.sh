@@ -15,7 +15,7 @@ build() { # build FOLDER OPTIONS...: a copy of rpcfw with a core of its own
     local to=$folder/$1 module
     shift
     mkdir "$to"
-    cp -r rpcfw "$to"
+    cp -Rp rpcfw "$to" # the bytecode stays valid only if the sources keep their times
     rm -f "$to"/rpcfw/_core/speedups/*.so
     for module in rpcfw/_core/speedups/*.c; do
         gcc -std=c11 -g -fPIC -shared -I"$include" "$@" "$module" -o "$to/${module%.c}$suffix"
@@ -34,5 +34,5 @@ build checked -O1 -fno-omit-frame-pointer -fsanitize=address,undefined -fno-sani
 LD_PRELOAD="$(gcc -print-file-name=libasan.so) $(gcc -print-file-name=libubsan.so)" \
     PYTHONMALLOC=malloc ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1 UBSAN_OPTIONS=print_stacktrace=1 \
     fuzz checked "$@"
-build plain -O2
+build plain -O0 # compiles four times as fast, and leaks the same objects
 fuzz plain "$@" --leaks
