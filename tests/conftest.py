@@ -35,7 +35,7 @@ UVLOOP_MARKERS = {"tls": ["slow"], "unix": ["long"], "mem": ["long"]}
 SERVER_FIXTURES = {"etcd", "redis", "postgresql", "mariadb"}
 """A test that uses one of these fixtures is an integration test."""
 SAMPLE_STEP = 7
-"""`make test` runs one in so many cases of a `sampled` test. A prime varies each of several parameters."""
+"""The sample of a `sampled` test has one in so many of its cases. A prime varies each of several parameters."""
 TIME_LIMIT_S = 180.0
 """A test that takes longer is considered hung. The limit is generous, to allow for slow machines."""
 GRACE_S = 30.0
@@ -70,6 +70,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """Keep `tmp_path` short enough for Unix sockets, and prepare stderr, SIGINT and pytest subprocesses."""
     # Each pytest that a test starts would spend seconds on loading this plugin, which no test uses.
     os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} -p no:schemathesis"
+    # Many containers set this variable. Processes that share a pipe would then mix their lines.
+    os.environ.pop("PYTHONUNBUFFERED", None)
     if not WINDOWS and len(os.path.realpath(tempfile.gettempdirb())) > MAX_TEMP_ROOT_BYTES:
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
     # The stack dump of a hung run must bypass output capturing.
@@ -143,8 +145,8 @@ def implied_markers(item: pytest.Item) -> Iterator[str]:
             kept = marker.kwargs.get("but")
             if kept not in callspec.id if kept else any(callspec.indices.values()):
                 yield name
-    if item.get_closest_marker("sampled") and not is_in_sample(item):
-        yield "scenarios"
+    if (marker := item.get_closest_marker("sampled")) and not is_in_sample(item):
+        yield marker.kwargs.get("others", "scenarios")
     if "seed" in callspec.params:
         seed = callspec.params["seed"]
         first = item.config.stash.setdefault(first_seeds, {}).setdefault(item.nodeid.partition("[")[0], seed)
@@ -164,7 +166,7 @@ def uvloop_markers(item: pytest.Item, harness: str | None) -> Iterator[str]:
 
 
 def is_in_sample(item: pytest.Item) -> bool:
-    """Count a case of a `sampled` test, and return whether `make test` runs it."""
+    """Count a case of a `sampled` test, and return whether it is in the sample."""
     seen = item.config.stash.setdefault(cases_seen, Counter())
     test = item.nodeid.partition("[")[0]
     seen[test] += 1

@@ -192,6 +192,7 @@ async def outcomes(program, server, name):
         }
 
 
+@pytest.mark.sampled(others="long")
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("row", "base"),

@@ -157,6 +157,7 @@ async def pay(transactions, stub, commits):
             return number
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("has_guard", [False, True])
 @pytest.mark.parametrize("kind", ["step", "external", "reservation"])

@@ -38,6 +38,7 @@ with (
 """
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("has_dependency", "settings", "failures"),
     [

@@ -411,6 +411,7 @@ class TestClass:
 """
 
 
+@pytest.mark.sampled(others="long")
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("where", ["conftest", "module"])
 @pytest.mark.parametrize("name", ["simulation", "virtual_clock", "rpcfw_memory", "rpcfw_registry"])
@@ -460,7 +461,7 @@ async def test_fixture(simulation):
 
 
 def run(*options: str, plugin: str = "pytest_rpcfw", cwd: Path) -> str:
-    """A session of a project of its own, with this plugin and whatever else is installed."""
+    """A session of a project of its own, with this plugin and all installed ones except that of schemathesis."""
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-p", "no:rpcfw", *options]
     command += ["-p", plugin] if plugin else []
     done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)

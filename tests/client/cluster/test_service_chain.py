@@ -136,6 +136,7 @@ async def start_with_rpcfw_run(stack, service):
     return url, await connect_patiently(stack, url, service)
 
 
+@pytest.mark.long_cases(but="asyncio")
 async def test_a_hanging_backend_opens_the_breaker_under_rpcfw_run_with_default_timeouts():
     """On uvloop, whose clock counts milliseconds, an inherited deadline usually equals the call's own.
 

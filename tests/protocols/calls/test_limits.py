@@ -134,7 +134,7 @@ class Anything:
         return 1
 
 
-@pytest.mark.long_cases
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.one_loop
 @pytest.mark.parametrize("bomb", BOMBS)
