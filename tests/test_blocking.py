@@ -570,7 +570,6 @@ def keep_locked(items):  # as when the client's thread stops while it adds an it
 REJECTED, INTERRUPTED = "FAILED_PRECONDITION False\n", "FAILED_PRECONDITION None\n"
 
 
-@pytest.mark.sampled(others="long")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("ending", "output"),

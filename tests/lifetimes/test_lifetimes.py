@@ -9,7 +9,6 @@ from tests.seed import SEED
 SAMPLE = 200
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEED, SEED + 4))
 def test_callers_get_their_own_data_and_each_cleanup_runs_once(seed):

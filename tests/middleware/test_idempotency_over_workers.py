@@ -7,7 +7,6 @@ import pytest
 from tests.faults.idempotency import PROTOCOLS, run
 
 
-@pytest.mark.long
 @pytest.mark.integration
 async def test_no_key_runs_twice_on_workers_that_share_redis_and_are_killed() -> None:
     totals, violations = await run(keys=100, kills=1)

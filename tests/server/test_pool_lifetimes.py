@@ -316,7 +316,6 @@ assert code == 0, code
 """
 
 
-@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.posix("fork")
 @pytest.mark.parametrize(
@@ -384,7 +383,6 @@ def test_a_closed_pool_kills_processes_that_cannot_read_the_request_to_exit():
     subprocess.run([sys.executable, "-c", STOPPED], cwd=Path(__file__).parents[2], timeout=40, check=True)
 
 
-@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["partial result", "forked child", "forked server"])
 def test_the_pipes_of_a_killed_process_do_not_block_the_pool(kind, folder):

@@ -29,7 +29,6 @@ def pair_with(edit, parameter):
     return Pair(edit, old, new, lock="never")
 
 
-@pytest.mark.long
 async def test_calls_confirm_the_verdict_for_every_kind_of_edit():
     first = 2 * SEED * len(EDITS)
     pairs = {seed: pair_of(seed) for seed in range(first, first + len(EDITS))}

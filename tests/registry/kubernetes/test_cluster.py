@@ -142,7 +142,6 @@ async def test_rejected_tokens_are_explained_and_a_new_token_is_used(cluster, tm
         await found
 
 
-@pytest.mark.long
 def test_a_rollout_in_network_namespaces_loses_no_call():
     isolated = ["unshare", "--map-root-user", "--net", "--mount", "--pid", "--kill-child"]
     command = [*isolated, sys.executable, "-m", "tests.registry.kubernetes.rollout"]
