@@ -285,7 +285,6 @@ async def running_clients(store, count):
         yield next_lines
 
 
-@pytest.mark.long_cases
 @integration
 @only("etcd", "zookeeper")
 async def test_a_rule_reaches_all_running_client_processes(store):

@@ -52,7 +52,7 @@ async def test_a_request_full_of_errors_reports_the_first_one(protocol):
             assert "rows" in message, (name, message[:200])
 
 
-@pytest.mark.long
+@pytest.mark.long_cases
 @pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
 async def test_an_ordinary_large_request_succeeds(protocol):
     async with capped_server(*ORDINARY) as server:
@@ -68,8 +68,8 @@ async def test_integers_of_one_byte_are_rejected_before_they_exhaust_the_memory(
         assert explanation(protocol, "more than the free memory") in message
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
+@pytest.mark.long_cases
 async def test_requests_within_the_limit_are_rejected_before_they_together_exhaust_the_memory(protocol):
     async with capped_server("held") as server:
         replies = [await server.send(protocol, "held") for _ in range(5)]

@@ -225,7 +225,6 @@ async def run_caller(call, number, has_key):
     return None
 
 
-@pytest.mark.sampled(others="long")
 @pytest.mark.parametrize("middleware", MIDDLEWARE)
 @pytest.mark.parametrize("protocol", CLIENTS)
 async def test_the_database_is_never_used_on_the_event_loop(url, protocol, middleware):

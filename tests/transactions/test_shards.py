@@ -99,7 +99,6 @@ async def finished(app, id):
     await eventually(check)
 
 
-@pytest.mark.sampled(others="long")
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["commit", "abort", "crash", "crash of 0.3.0"])
 @pytest.mark.parametrize("layout", ["shared", "sharded", "cloned"])

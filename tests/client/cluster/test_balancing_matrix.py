@@ -76,7 +76,6 @@ def check(policy, names, urls, *, has_measurements):
         assert_shares(counts, WEIGHTS)
 
 
-@pytest.mark.sampled(others="long")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("policy", BALANCERS)
 def test_calls_follow_weights_and_keys(policy, kind):
