@@ -13,6 +13,8 @@ from rpcfw.auth import Login, Principal, StaticTokens
 from rpcfw_codegen import CodegenError, check, generate_proto, write
 from rpcfw_codegen.dump import as_json, services_in
 
+pytestmark = pytest.mark.scenarios
+
 IMPORTS = """
 from fastapi import Body, Query
 from pydantic import AliasChoices, AliasPath, AwareDatetime, BaseModel, Field, computed_field

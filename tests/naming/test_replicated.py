@@ -26,6 +26,8 @@ from rpcfw.testing._registry.places import registration
 from tests.naming.places import Shop, SimulatedPlace, member_of, serve_member
 from tests.naming.test_outages import Watcher, calling, shop_at
 
+pytestmark = pytest.mark.scenarios
+
 PEERS = ["names1", "names2", "names3"]
 ALL = f"rpcfw://{','.join(PEERS)}"
 LEASE_S = 3.0

@@ -15,6 +15,8 @@ from tests.support.harness import QUIET
 from tests.support.virtual_time import now, virtual_time
 from tests.transport.issue import write_certificate
 
+pytestmark = pytest.mark.scenarios
+
 each_protocol = pytest.mark.parametrize("query", ["", "protocol=grpc"], ids=["native", "grpc"])
 each_client = pytest.mark.parametrize("cluster", [None, ClusterOptions()], ids=["single", "cluster"])
 

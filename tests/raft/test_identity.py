@@ -17,6 +17,8 @@ from rpcfw.testing import DiskConditions, SimStorage, simulate
 from tests.raft.members import Cluster, Words, WordService, address
 from tests.raft.test_member import copy_of, put_back
 
+pytestmark = pytest.mark.scenarios
+
 NAMES = ("n1", "n2", "n3")
 
 

@@ -12,6 +12,8 @@ from rpcfw.raft.core import AppendEntries, Entry, LogDamaged, Options, RequestVo
 from rpcfw.testing import DiskConditions, simulate
 from tests.raft.members import Cluster, Words, WordService, address
 
+pytestmark = pytest.mark.scenarios
+
 
 def test_a_command_is_applied_by_every_member():
     async def scenario(simulation):

@@ -21,6 +21,8 @@ from rpcfw.transactions._store import execute
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore, metadata
 from tests.transactions.shop import SESSION, App, Declined, Order, Shop, add, eventually, raising
 
+pytestmark = pytest.mark.scenarios
+
 ORDER = Order(cents=30)
 
 

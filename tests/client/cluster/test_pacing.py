@@ -18,6 +18,8 @@ from tests.client.cluster.fleet import Desk
 from tests.client.cluster.listing import Listing, entry
 from tests.support.virtual_time import virtual_time, wakeups_within
 
+pytestmark = pytest.mark.scenarios
+
 URLS = [f"mem://n{number}" for number in range(100)]
 
 

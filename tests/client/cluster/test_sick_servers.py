@@ -26,6 +26,8 @@ from rpcfw.router import PreferZone, Sticky
 from tests.seed import seeded_rng
 from tests.support.harness import Harness
 
+pytestmark = pytest.mark.scenarios
+
 WORK_S = 0.1
 SLOW_S = 5.0
 CALLS_PER_S = 20

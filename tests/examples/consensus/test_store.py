@@ -24,6 +24,8 @@ from rpcfw.testing import (
 )
 from tests.examples.consensus.store_cluster import NAMES, SERVERS, connect, leader_of
 
+pytestmark = pytest.mark.scenarios
+
 
 def test_a_crash_of_the_leader_during_writes_costs_no_write_and_doubles_none():
     async def scenario(simulation: Simulation) -> None:
