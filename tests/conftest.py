@@ -251,11 +251,12 @@ def leave_no_task_behind(request: pytest.FixtureRequest) -> None:
 @pytest_asyncio.fixture
 async def _loop_left_empty() -> AsyncIterator[None]:
     yield
+    left = other_tasks()
     # A thread of grpcio ends the tasks of its calls, possibly after their channel has been closed.
-    if calls := [task for task in asyncio.all_tasks() if "_AioCall" in repr(task)]:
+    if calls := [task for task in left if "_AioCall" in repr(task)]:
         await asyncio.wait(calls, timeout=GRACE_S)
     turns = 0
-    while left := asyncio.all_tasks() - {asyncio.current_task()}:
+    while left:
         if turns == TURNS_TO_SETTLE:
             names = "\n".join(f"  {task!r}" for task in left)
             pytest.fail(
@@ -263,6 +264,12 @@ async def _loop_left_empty() -> AsyncIterator[None]:
             )
         turns += 1
         await asyncio.sleep(0)
+        left = other_tasks()
+
+
+def other_tasks() -> set[asyncio.Task[object]]:
+    """Return the loop's other unfinished tasks. This is slow: it also visits the uncollected tasks of earlier tests."""
+    return asyncio.all_tasks() - {asyncio.current_task()}
 
 
 @pytest.fixture(autouse=True, scope="session")
