@@ -53,6 +53,7 @@ def test_the_registry_is_closed_however_the_registration_ends(url, end):
         assert registration._registration._registry._hub.closed
 
 
+@pytest.mark.slow
 def test_entering_succeeds_while_the_registry_is_unreachable(caplog):
     with (
         rpcfw.blocking.serve(Scale()) as server,

@@ -14,6 +14,7 @@ from tests.seed import SEED
 from tests.values.differences import DIFFERENCES
 
 
+@pytest.mark.scenarios
 @pytest.mark.long_cases
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("core", ["default", "plain"])
