@@ -268,7 +268,10 @@ async def _loop_left_empty() -> AsyncIterator[None]:
 
 
 def other_tasks() -> set[asyncio.Task[object]]:
-    """Return the loop's other unfinished tasks. This is slow: it also visits the uncollected tasks of earlier tests."""
+    """Return the loop's other unfinished tasks.
+
+    This is slow, because it also visits the tasks of earlier tests that have not been garbage-collected.
+    """
     return asyncio.all_tasks() - {asyncio.current_task()}
 
 

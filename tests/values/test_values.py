@@ -14,7 +14,7 @@ from tests.seed import SEED
 from tests.values.differences import DIFFERENCES
 
 
-@pytest.mark.scenarios
+@pytest.mark.scenarios  # not slow, so that `make test-lowest` and `make test-newest` run the first case
 @pytest.mark.long_cases
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("core", ["default", "plain"])
