@@ -290,7 +290,7 @@ class JwtTokens(TokenVerifier, KnownTokens, IssuerList):
             self._downloads_keys
             and self._source
             and self._source.has_failed
-            and not self._candidate_keys(token)
+            and not self._has_candidate_key(token)
         ):
             message = (
                 "the token cannot be verified, because the keys of the identity provider are unavailable"
@@ -321,7 +321,7 @@ class JwtTokens(TokenVerifier, KnownTokens, IssuerList):
         """Wait for the keys to be fetched, then verify a token and return its caller. Raises RpcError."""
         assert self._source is not None
         provider_may_be_down = self._downloads_keys and self._source.has_failed
-        if provider_may_be_down or (self._is_refreshing_stale_keys and self._candidate_keys(token)):
+        if provider_may_be_down or (self._is_refreshing_stale_keys and self._has_candidate_key(token)):
             # Wait only briefly and then try the keys that are available, so that an outage does not stall calls.
             await asyncio.wait([self._source.begin()], timeout=_RECOVERY_S)
             if principal := self._verify(token):
@@ -332,7 +332,7 @@ class JwtTokens(TokenVerifier, KnownTokens, IssuerList):
         except RpcError:
             # The fetch failed, so fall back to the old keys if there are any. If no downloaded key has the token's key
             # ID, the token may be valid with a new key, so report the outage instead of rejecting it.
-            if not self._keys or (self._downloads_keys and not self._candidate_keys(token)):
+            if not self._keys or (self._downloads_keys and not self._has_candidate_key(token)):
                 raise
         principal = self._verify(token)
         if principal is None:
@@ -361,12 +361,11 @@ class JwtTokens(TokenVerifier, KnownTokens, IssuerList):
             self._requested_at = now
         return is_due
 
-    def _candidate_keys(self, token: str) -> list[VerifyingKey]:
-        """Return the keys that may have signed the token: those with a matching key ID or without an ID."""
-        try:
-            header = jwt.get_unverified_header(token)
-        except jwt.PyJWTError:
-            raise refused("the token is not a valid JSON Web Token") from None
+    def _has_candidate_key(self, token: str) -> bool:
+        return bool(self._candidate_keys(_unverified_header(token)))
+
+    def _candidate_keys(self, header: Mapping[str, Any]) -> list[VerifyingKey]:
+        """Return the keys that may have signed a token: those with the header's key ID or without an ID."""
         named = header.get("kid")
         return [key for key in self._keys if named is None or key.id is None or key.id == named]
 
@@ -375,12 +374,18 @@ class JwtTokens(TokenVerifier, KnownTokens, IssuerList):
 
         Raises RpcError if the token is invalid for any other reason.
         """
-        for key in self._candidate_keys(token):
+        header = _unverified_header(token)
+        algorithm = header.get("alg")
+        if not isinstance(algorithm, str):
+            return None
+        for key in self._candidate_keys(header):
+            if algorithm not in key.by_algorithm:
+                continue
             try:
                 claims = jwt.decode(
                     token,
-                    key.key,
-                    algorithms=key.algorithms,
+                    key.by_algorithm[algorithm],
+                    algorithms=[algorithm],
                     audience=self._audience,
                     issuer=self._issuers,
                     options={
@@ -473,6 +478,13 @@ def _check_claim(claims: Mapping[str, Any], path: str, accepted: list[Any]) -> N
         found = found.split()
     if not any(value in accepted for value in _as_list(found)):
         raise refused(f"the token's {path!r} claim has a value that this server does not accept")
+
+
+def _unverified_header(token: str) -> Mapping[str, Any]:
+    try:
+        return jwt.get_unverified_header(token)
+    except jwt.PyJWTError:
+        raise refused("the token is not a valid JSON Web Token") from None
 
 
 def _expired() -> RpcError:

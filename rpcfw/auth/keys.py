@@ -39,17 +39,15 @@ _UNUSABLE: Final = (jwt.PyJWTError, UnsupportedAlgorithm, TypeError, ValueError,
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class VerifyingKey:
-    """A verification key and the algorithms it can be used with.
+    """A verification key, prepared for each algorithm that it can be used with.
 
     Attributes:
         id: The key ID, or None if the key has none.
-        key: The key in the form that PyJWT accepts.
-        algorithms: The algorithms that are compatible with the key.
+        by_algorithm: The key in the form that PyJWT accepts, for each compatible algorithm.
     """
 
     id: str | None
-    key: Any
-    algorithms: tuple[str, ...]
+    by_algorithm: Mapping[str, Any]
 
 
 def check_algorithms(algorithms: Sequence[str]) -> tuple[str, ...]:
@@ -191,8 +189,7 @@ def _load_key(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[
     Returns a tuple `(key, error)`. `key` is None if the key is unusable. `error` is PyJWT's error message if the key is
     too short, and an empty string otherwise.
     """
-    loaded: Any = None
-    fitting: list[str] = []
+    by_algorithm: dict[str, Any] = {}
     length_error = ""
     material = _certified_key(given)
     for algorithm in algorithms:
@@ -209,7 +206,8 @@ def _load_key(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[
             length_error = too_short
             continue
         # If this is a private key, keep only its public part.
-        loaded = key.public_key() if hasattr(key, "public_key") else key
-        fitting.append(algorithm)
-    usable = VerifyingKey(name, loaded, tuple(fitting)) if fitting else None
+        key = key.public_key() if hasattr(key, "public_key") else key
+        # PyJWT 2.16 added `Key`, and deprecated keys that are not bound to an algorithm.
+        by_algorithm[algorithm] = jwt.Key.load(key, algorithm) if hasattr(jwt, "Key") else key
+    usable = VerifyingKey(name, by_algorithm) if by_algorithm else None
     return usable, length_error

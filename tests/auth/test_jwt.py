@@ -136,6 +136,14 @@ async def test_a_malformed_token_is_rejected():
         await reason(tokens, token)
 
 
+async def test_one_key_checks_tokens_of_each_allowed_algorithm():
+    secret = SECRET * 2  # HS512 needs 64 bytes
+    tokens = JwtTokens(secret, algorithms=["HS256", "HS512"], **RULES)
+    assert checked(tokens, signed(secret, "HS256")).name == "ada"
+    assert checked(tokens, signed(secret, "HS512")).name == "ada"
+    assert "not signed with a key" in await reason(tokens, signed(secret, "HS384"))
+
+
 async def test_a_secret_checks_tokens_but_never_beside_public_keys():
     tokens = JwtTokens(SECRET, algorithms=["HS256"], **RULES)
     assert checked(tokens, signed(SECRET, "HS256")).name == "ada"
