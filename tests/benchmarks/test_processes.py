@@ -10,6 +10,8 @@ from benchmarks.catalog import Entry, Kind
 from benchmarks.processes import Process, RunningSubject, SubjectFailed
 from benchmarks.subject import SERVER_PID, WARM_UP, Task, Workload, server_cpu_s
 
+pytestmark = pytest.mark.scenarios
+
 
 def test_subject_that_cannot_be_imported_fails_with_the_reason(tmp_path: Path) -> None:
     with (

@@ -22,6 +22,8 @@ from rpcfw.raft.services.replica import Replica
 from rpcfw.raft.services.state_machine import FORMAT, HEADER, ServiceMachine, result_of
 from rpcfw.router import ToLeader
 
+pytestmark = pytest.mark.scenarios
+
 FRAGILE = []
 
 

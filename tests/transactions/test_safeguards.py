@@ -12,6 +12,8 @@ import rpcfw
 from rpcfw import transactions as tx
 from tests.transactions.shop import SESSION, App, Order, add
 
+pytestmark = pytest.mark.scenarios
+
 ORDER = Order(cents=1)
 SOLD = tx.Topic("sold", int)
 

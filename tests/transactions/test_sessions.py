@@ -17,6 +17,8 @@ from rpcfw.transactions._context import MESSAGE_KEY
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore, metadata
 from tests.transactions.shop import SESSION, App, add
 
+pytestmark = pytest.mark.scenarios
+
 
 @rpcfw.service
 class Bank:

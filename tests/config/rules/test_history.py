@@ -16,6 +16,8 @@ from tests.config.rules.fleet import SERVICE, Store, closing, read_rules
 from tests.config.test_stores import Store as Server
 from tests.registry.servers import Etcd, Redis, ZooKeeper, owned
 
+pytestmark = pytest.mark.scenarios
+
 STORES = {"etcd": Etcd, "redis": Redis, "zookeeper": ZooKeeper}
 
 

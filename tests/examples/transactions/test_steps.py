@@ -24,6 +24,8 @@ from examples.transactions.schemes.saga import Saga, saga
 from examples.transactions.schemes.tcc import Tcc, tcc
 from rpcfw.testing import simulate
 
+pytestmark = pytest.mark.scenarios
+
 URL = "tcp://127.0.0.1:7000"
 TABLES = (
     guard.TABLE,

@@ -39,6 +39,8 @@ from tests.sim.transactions.shop import (
     play,
 )
 
+pytestmark = pytest.mark.scenarios
+
 ONCE = Guard.once
 COMMIT, DECIDE = Transactions._commit, CoordinatorServer.decide
 shops = pytest.mark.parametrize("shop", SHOPS.values(), ids=SHOPS)
