@@ -52,7 +52,7 @@ def registries() -> Iterator[tuple[RegistryProcess, RegistryProcess]]:
         yield one, other
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_a_registry_is_killed_and_restarted_under_load_without_a_failed_call(
     registries: tuple[RegistryProcess, RegistryProcess], tmp_path: Path
 ) -> None:

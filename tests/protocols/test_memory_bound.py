@@ -25,7 +25,6 @@ def explanation(protocol, native):
     return native if protocol == "native" else "would use too much memory; send less data at a time"
 
 
-@pytest.mark.long_cases(but="msgpack")
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_an_amplifying_request_is_rejected_and_the_server_survives(protocol):
     names = [name for name, shape in AMPLIFYING.items() if carries(protocol, shape)]
@@ -41,7 +40,6 @@ async def test_an_amplifying_request_is_rejected_and_the_server_survives(protoco
             assert advice in message, name
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
 async def test_a_request_full_of_errors_reports_the_first_one(protocol):
     names = [name for name, shape in INVALID.items() if carries(protocol, shape)]
@@ -52,7 +50,6 @@ async def test_a_request_full_of_errors_reports_the_first_one(protocol):
             assert "rows" in message, (name, message[:200])
 
 
-@pytest.mark.long_cases
 @pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
 async def test_an_ordinary_large_request_succeeds(protocol):
     async with capped_server(*ORDINARY) as server:
@@ -60,7 +57,6 @@ async def test_an_ordinary_large_request_succeeds(protocol):
             assert await server.send(protocol, name) == ("OK", ""), name
 
 
-@pytest.mark.long_cases
 @pytest.mark.parametrize("protocol", ["native", "msgpack"])
 async def test_integers_of_one_byte_are_rejected_before_they_exhaust_the_memory(protocol):
     async with capped_server("most_ints") as server:
@@ -69,7 +65,6 @@ async def test_integers_of_one_byte_are_rejected_before_they_exhaust_the_memory(
 
 
 @pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
-@pytest.mark.long_cases
 async def test_requests_within_the_limit_are_rejected_before_they_together_exhaust_the_memory(protocol):
     async with capped_server("held") as server:
         replies = [await server.send(protocol, "held") for _ in range(5)]
@@ -77,7 +72,6 @@ async def test_requests_within_the_limit_are_rejected_before_they_together_exhau
         assert explanation(protocol, "more than the free memory") in replies[-1][1]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("place", "protocol"),
     sorted(
@@ -113,7 +107,6 @@ async def test_the_server_survives_the_largest_request_that_the_limits_allow(nam
     assert peak_mib < 640
 
 
-@pytest.mark.long
 async def test_large_batches_of_spans_and_embeddings_are_accepted_by_default():
     async with capped_server(*BATCHES) as server:
         for name, protocol in itertools.product(BATCHES, MAIN_PROTOCOLS):

@@ -129,7 +129,7 @@ def test_the_budget_still_limits_the_retries_of_other_errors(code, executed):
     assert len(attempts) == 3
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["tcp", "grpc"])
 @pytest.mark.parametrize("kind", CLIENTS)
 async def test_killing_the_leaders_process_fails_none_of_1000_calls(kind, scheme, tmp_path):

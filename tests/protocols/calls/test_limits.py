@@ -134,7 +134,7 @@ class Anything:
         return 1
 
 
-@pytest.mark.long
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.one_loop
 @pytest.mark.parametrize("bomb", BOMBS)
@@ -364,7 +364,7 @@ async def test_connections_beyond_the_limit_are_rejected_with_the_reason(opened:
     await shop.harness.connect(shop.server).stub(Contract).nothing()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("together", [True, False], ids=["in_one_read", "after_they_began"])
 async def test_rapid_resets_run_no_more_handlers_than_the_limit(
     opened: Opened, memory: Any, together: bool

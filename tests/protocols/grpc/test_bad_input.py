@@ -193,7 +193,6 @@ async def test_the_incomplete_first_message_of_a_client_stream_times_out():
         assert (await peer.response(waiting)).code == "OK"
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @virtual_time
 async def test_a_flood_of_resets_starts_no_handler_and_ends_the_connection():
