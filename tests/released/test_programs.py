@@ -48,7 +48,7 @@ def loops(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
     "loops",
     [
         pytest.param(asyncio.new_event_loop, id="asyncio"),
-        pytest.param(uvloop.new_event_loop, id="uvloop", marks=pytest.mark.long),
+        pytest.param(uvloop.new_event_loop, id="uvloop", marks=pytest.mark.slow),
     ],
     indirect=True,
 )
