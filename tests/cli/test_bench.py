@@ -281,7 +281,6 @@ def test_a_stream_is_read_to_its_end_and_its_items_counted(bench: Bench) -> None
     assert re.search(r"\nitems +420\nitems/s +[\d,]+\n", out)
 
 
-@pytest.mark.long_cases(but="2")
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_the_calls_are_shared_among_the_servers_of_a_registry(

@@ -188,7 +188,6 @@ def test_reload_keeps_the_grpc_port(start, app, folder, rpcfw):
     assert pid_at(rpcfw, url) == pid
 
 
-@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("source", "option", "message"),
     [

@@ -136,7 +136,6 @@ def test_an_unavailable_built_in_registry_is_reported_once_with_the_fix(rpcfw: R
     )
 
 
-@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [["call", "shop.Orders.get", "order_id=7"], ["list"], ["describe", "shop.Orders"]]

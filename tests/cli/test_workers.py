@@ -60,7 +60,6 @@ def test_workers_share_a_port_and_a_crashed_one_is_replaced_after_a_growing_dela
     assert max(crashed.count(1), crashed.count(2)) > 1  # so that a delay has grown
 
 
-@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_workers_serve_the_server_of_a_module_and_a_signal_drains_them_all(

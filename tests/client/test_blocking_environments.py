@@ -282,7 +282,6 @@ def test_a_thread_can_make_the_first_call_after_the_main_thread_has_ended(port):
     run(port, program, host="127.0.0.1")
 
 
-@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.posix(reason="setitimer")
 @pytest.mark.parametrize(

@@ -36,7 +36,6 @@ def versions(project: Project) -> Project:
     return project
 
 
-@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"), [("old", "new"), ("old/contract.py", "new/contract.py"), ("old/", "new/")]

@@ -192,7 +192,6 @@ async def outcomes(program, server, name):
         }
 
 
-@pytest.mark.sampled(others="long")
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("row", "base"),

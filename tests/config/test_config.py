@@ -256,7 +256,6 @@ async def test_failing_and_hanging_subscribers_do_not_affect_others(caplog):
     assert "ZeroDivisionError" in caplog.text
 
 
-@pytest.mark.long
 @pytest.mark.slow
 async def test_no_call_fails_or_sees_two_versions_during_1000_reloads(write, tmp_path):
     config = Config(Shop, write("app.toml", "page_size = 0\ncopy_of_size = 0\n"))

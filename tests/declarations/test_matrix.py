@@ -248,7 +248,6 @@ def server_of(name, placement, folder):
     return module, serve(module.Service(), middleware=[login], protocols=[Http(), Grpc(), mcp.EveryMethod()])
 
 
-@pytest.mark.sampled(others="long")
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("placement", PLACEMENTS)
 @pytest.mark.parametrize(

@@ -66,7 +66,6 @@ SHAPES = {  # the interface's type, the implementation's type, and a value
 }
 
 
-@pytest.mark.long_cases(but="optional")
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_value_must_satisfy_the_constraints_of_both(shape):

@@ -157,7 +157,6 @@ async def pay(transactions, stub, commits):
             return number
 
 
-@pytest.mark.long_cases(but="step-True")
 @pytest.mark.slow
 @pytest.mark.parametrize("has_guard", [False, True])
 @pytest.mark.parametrize("kind", ["step", "external", "reservation"])

@@ -38,7 +38,6 @@ with (
 """
 
 
-@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("has_dependency", "settings", "failures"),
     [

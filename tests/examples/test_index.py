@@ -133,7 +133,6 @@ def test_results_match_a_full_scan_of_the_standard_library(stdlib: Corpus) -> No
         }, term
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_a_file_must_have_all_terms_of_a_query(stdlib: Corpus) -> None:
     query = Query.parse('socket timeout "except OSError"')

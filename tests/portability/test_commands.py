@@ -140,7 +140,6 @@ async def test_reload_serves_the_changed_file_on_the_same_port(folder):
         assert server.process.returncode == 0
 
 
-@pytest.mark.long
 def test_one_port_serves_every_protocol_and_command():
     with serve(ROOT, "tests.portability.peer:Peer", "--http", "--grpc") as server:
         url, address = server.read_until(SERVING).groups()
@@ -163,7 +162,6 @@ def test_a_refused_connection_is_reported_as_refused(tmp_path):
     assert "connection refused" in command(tmp_path, "list", "-e", free_url(), code=3)
 
 
-@pytest.mark.long
 def test_a_new_project_passes_its_own_tests(tmp_path):
     command(tmp_path, "new", "greetings")
     plugin = ("--disable-plugin-autoload", "-p", "pytest_rpcfw")

@@ -216,7 +216,6 @@ async def test_sync_methods_and_hooks_run_in_threads():
     assert threading.current_thread() not in threads
 
 
-@pytest.mark.long_cases
 @pytest.mark.slow
 async def test_objects_of_many_classes_share_a_connection():
     def make(name):

@@ -28,7 +28,6 @@ async def started(*arguments):
         await process.communicate()
 
 
-@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=lambda how: how.name)
 async def test_10000_references_are_released_and_their_memory_is_freed(how):

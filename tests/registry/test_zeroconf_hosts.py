@@ -13,7 +13,6 @@ from tests.registry.zeroconf_hosts import SCENARIOS
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.long_cases
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_in_network_namespaces(scenario: str) -> None:
     isolated = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child"]

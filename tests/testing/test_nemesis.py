@@ -261,7 +261,6 @@ async def test_links_in_overlapping_partitions_stay_cut_until_both_end() -> None
     assert cluster.is_whole()
 
 
-@pytest.mark.long
 @virtual_time
 @pytest.mark.slow
 async def test_random_schedules_leave_the_cluster_as_it_was_and_obey_its_contract() -> None:

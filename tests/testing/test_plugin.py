@@ -411,7 +411,6 @@ class TestClass:
 """
 
 
-@pytest.mark.sampled(others="long")
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("where", ["conftest", "module"])
 @pytest.mark.parametrize("name", ["simulation", "virtual_clock", "rpcfw_memory", "rpcfw_registry"])

@@ -129,7 +129,6 @@ def test_a_host_crashes_in_the_middle_of_a_commit(point: str, outcomes: set[int]
     assert {simulate(scenario, seed=seed) for seed in range(12)} == outcomes
 
 
-@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [WAL, ""])
 def test_a_connection_of_a_host_that_crashed_leaves_the_disk_alone(settings: str) -> None:

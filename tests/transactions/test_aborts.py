@@ -33,7 +33,6 @@ async def reason_of(app, id):
     return reason and (reason.step, reason.code, reason.message)
 
 
-@pytest.mark.long_cases(but="sqlite")
 async def test_the_first_failed_step_is_the_reason(url, tmp_path):
     async with App(url, tmp_path) as app:
         app.service.hooks["pay"] = raising(rpcfw.RpcError(Code.NOT_FOUND, "没有 account"))

@@ -50,7 +50,6 @@ async def test_every_id_reaches_a_step_and_its_undo_unchanged(file, tmp_path, ca
     assert "was aborted" not in caplog.text
 
 
-@pytest.mark.long_cases(but="sqlite")
 @pytest.mark.parametrize("order", ["first ends first", "retry ends first", "confirmed in between"])
 async def test_all_attempts_return_the_first_recorded_result(url, tmp_path, caplog, order):
     spent = []

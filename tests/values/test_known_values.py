@@ -786,7 +786,6 @@ async def test_the_output_of_a_serializer_is_encoded_as_declared(serializer):
         assert (await web.post("/Values/give")).json() == [{"data": "YWJjZA=="}]
 
 
-@pytest.mark.long
 @pytest.mark.slow
 async def test_the_memory_limit_applies_to_each_stream_item_and_not_to_their_batch():
     wide = record("Wide", 200, set[str], default_factory=set)

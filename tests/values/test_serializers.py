@@ -109,7 +109,6 @@ async def results(declared, value):
         return [await stub.give() for stub in stubs.values()], (await web.post("/Values/give")).json()
 
 
-@pytest.mark.sampled(others="long")
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("item", ITEMS)
 @pytest.mark.parametrize("name", TRANSPARENT)

@@ -100,7 +100,6 @@ async def chain(request):
         yield chain
 
 
-@pytest.mark.long_cases(but="uvloop")
 async def test_a_hanging_backend_opens_the_breaker_but_an_impatient_caller_does_not(chain):
     near = f"{chain.near_url}?zone=near"
     far = f"{chain.far_url}?zone=far"
@@ -136,7 +135,6 @@ async def start_with_rpcfw_run(stack, service):
     return url, await connect_patiently(stack, url, service)
 
 
-@pytest.mark.long_cases(but="asyncio")
 async def test_a_hanging_backend_opens_the_breaker_under_rpcfw_run_with_default_timeouts():
     """On uvloop, whose clock counts milliseconds, an inherited deadline usually equals the call's own.
 

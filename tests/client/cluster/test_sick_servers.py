@@ -382,7 +382,7 @@ def test_a_short_timeout_s_avoids_a_hanging_or_slow_server(policy, sickness, tra
     assert_means_within({"harmed": 0.1}, scenario.run)
 
 
-@pytest.mark.long_cases(but="RoundRobin")
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("policy", [policy for policy in POLICIES if policy not in PINNED])
 def test_slow_factor_avoids_a_slow_server(policy):
     """The rule compares servers, so all three must receive enough calls in each interval."""

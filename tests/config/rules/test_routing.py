@@ -185,7 +185,6 @@ async def test_enabled_instance_gets_calls_again_after_the_balancer_changes():
         assert await spread(stub) == {"a": 20, "b": 10}
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @virtual_time
 async def test_no_call_fails_or_mixes_versions_during_1000_reloads():

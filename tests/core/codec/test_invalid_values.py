@@ -274,7 +274,6 @@ def test_a_bomb_of_containers_is_rejected_at_once_without_its_memory(declared: A
     assert reason.startswith("decoding the message could use more than 268,435,456 bytes of memory")
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_rejecting_a_bomb_takes_no_memory() -> None:
     with measured() as grown:

@@ -92,7 +92,6 @@ def test_every_operation_of_the_shop(shop, tmp_path, monkeypatch):
     assert [api.uncalled for api in apis.values()] == [set(), set()]
 
 
-@pytest.mark.long
 async def test_every_operation_of_conduit(conduit, tmp_path, monkeypatch):  # noqa: F811  # a fixture
     monkeypatch.syspath_prepend(tmp_path)
     api = await asyncio.to_thread(Generated, tmp_path / "conduit_api", conduit.protocols[0].endpoints[0])

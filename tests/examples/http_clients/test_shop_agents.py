@@ -71,7 +71,6 @@ async def test_the_python_sdk(shop, mode, version):
             pass
 
 
-@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("mode", "version"), [("auto", "2026-07-28"), ("legacy", "2025-11-25"), ("v1", "2025-11-25")]
 )

@@ -150,7 +150,6 @@ def test_nginx_streams_a_large_upload(proxied):
     assert proxied.get("/products/N5").json()["name"] == name
 
 
-@pytest.mark.long
 def test_a_generated_typescript_client_compiles_and_calls_the_shop(shop, tmp_path):
     (tmp_path / "node_modules").symlink_to(NODE_MODULES)
     shutil.copy(HERE / "client.mts", tmp_path)

@@ -79,7 +79,6 @@ async def test_the_shop_sells_in_each_scheme(server: DatabaseServer) -> None:
         await shop.check(orders=len(SHOPS))
 
 
-@pytest.mark.long_cases
 @pytest.mark.slow
 async def test_orders_outlive_kills_of_their_databases(server: DatabaseServer) -> None:
     told, rng, is_open = Told(), random.Random(0), True

@@ -254,7 +254,6 @@ asyncio.run(main())
 }
 
 
-@pytest.mark.long_cases(but="asyncio")
 @pytest.mark.slow
 @pytest.mark.parametrize("script", SCRIPTS)
 async def test_a_script_that_never_closes_its_client_delivers_its_calls(script, tcp_harness):

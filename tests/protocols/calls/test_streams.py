@@ -48,7 +48,7 @@ async def test_a_slow_consumer_stops_the_producer_and_no_other_call(served: Serv
     await served.service.event_log.until("closed")
 
 
-@pytest.mark.slow_cases(but="uvloop-tcp")
+@pytest.mark.slow_cases
 async def test_many_tiny_items_stop_as_well(served: Served) -> None:
     stream = served.stub.flood(0)
     async for _ in stream:
@@ -295,8 +295,7 @@ async def test_a_call_cancelled_at_any_turn_leaves_nothing_and_keeps_the_connect
     assert connection_of(served.client) is connection
 
 
-@pytest.mark.long_cases
-@pytest.mark.slow_cases(but="uvloop-tcp")
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["up", "down", "items_up", "items_down"])
 async def test_a_large_message_cancelled_at_any_turn_keeps_the_connection(served: Served, way: str) -> None:
     size = 3_000_000
@@ -323,8 +322,7 @@ async def test_a_large_message_cancelled_at_any_turn_keeps_the_connection(served
     assert connection_of(served.client) is connection
 
 
-@pytest.mark.slow_cases
-@pytest.mark.long_cases(but="uvloop-tcp")
+@pytest.mark.slow
 @pytest.mark.parametrize("side", ["client", "server"])
 async def test_closing_links_under_heavy_traffic_logs_no_error(served: Served, side: str) -> None:
     complaints: list[Any] = []

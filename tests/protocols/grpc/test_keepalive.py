@@ -135,7 +135,6 @@ async def test_options_apply_through_registries(url, label, interval_s, tmp_path
             assert client.channels[0].connections[0].session._keepalive.interval_s == interval_s
 
 
-@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize(("work_s", "calls"), [(0, 5000), (1.5, 24)], ids=["busy", "silent"])
 async def test_no_idempotent_call_fails_if_one_of_three_servers_is_stopped(work_s, calls):

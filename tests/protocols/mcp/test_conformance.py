@@ -53,7 +53,6 @@ class Fixtures:
     async def json_schema_2020_12_tool(self, name: str, address: address) -> None: ...
 
 
-@pytest.mark.long_cases(but="tools-call-with-progress")
 @pytest.mark.parametrize("scenario", SCENARIOS)
 async def test_scenario(scenario, tmp_path):
     mcp = Mcp()
