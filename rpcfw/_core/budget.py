@@ -62,6 +62,34 @@ class Budget:
         self.used -= size
 
 
+class BudgetShare:
+    """The part of a budget that one kind of data may use, so that it leaves room for messages.
+
+    Args:
+        budget: The budget to reserve memory from.
+        divisor: For example, 4 allows a quarter of the budget.
+    """
+
+    __slots__ = ("_budget", "_divisor", "used")
+
+    def __init__(self, budget: Budget, divisor: int) -> None:
+        self._budget = budget
+        self._divisor = divisor
+        self.used = 0
+
+    def take(self, size: int) -> bool:
+        """Reserve `size` bytes. Return False if that would exceed the share or the budget."""
+        if self.used + size > self._budget.limit // self._divisor or not self._budget.take(size):
+            return False
+        self.used += size
+        return True
+
+    def give(self, size: int) -> None:
+        """Release `size` reserved bytes."""
+        self._budget.give(size)
+        self.used -= size
+
+
 class EarlyMemory:
     """Tracks the memory that one connection has preallocated for partially received bodies.
 

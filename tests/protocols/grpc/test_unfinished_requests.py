@@ -92,10 +92,34 @@ async def test_headers_count_toward_the_budget_until_their_stream_closes(kind):
         assert budget.used == 0
 
 
+@pytest.mark.parametrize(("connections", "requests"), [(1, 100), (100, 2)])
+@virtual_time
+async def test_headers_leave_half_of_the_budget_to_messages(connections, requests):
+    async with served(max_memory_bytes=1_000_000) as setup:
+        budget, peers = setup.server._resources.budget, [await setup.peer() for _ in range(connections)]
+        for peer in peers:
+            for _ in range(requests):
+                peer.start(PATH, b"", {**GRPC, **HEADERS["large"]}, end=False)
+            peer.flush()
+        await asyncio.sleep(0.1)
+        assert 450_000 < budget.used <= 500_000
+        stub = setup.connect()
+        assert await stub.echo(bytes(200_000)) == bytes(200_000)
+        assert await stub.with_options(metadata=HEADERS["large"]).echo(b"a") == b"a"
+        for peer in peers:
+            peer.close()
+        await asyncio.sleep(1)
+        assert budget.used == setup.server._dispatcher.header_memory.used == 0
+
+
 @virtual_time
 async def test_only_the_headers_of_the_same_request_count():
     async with served() as setup:
         budget, peer, used = setup.server._resources.budget, await setup.peer(), []
+        for _ in range(2):  # these use up the connection's own 64 KiB
+            peer.start(PATH, b"", {**GRPC, **HEADERS["large"]}, end=False)
+        peer.flush()
+        await asyncio.sleep(0.1)
         for size in (100, 2000, 100, 2000):
             before = budget.used
             peer.start(PATH, b"", {**GRPC, "a": "a" * size, "b": "b" * size}, end=False)

@@ -12,6 +12,7 @@ from email.utils import formatdate
 from typing import Any, Final
 
 from rpcfw._core.budget import LARGE_BYTES
+from rpcfw._core.failures.public import with_advice
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.grpc.http2.link import Http2Link, RawHeaders, ResetCode
@@ -59,6 +60,20 @@ def _response_headers(status: int, headers: Headers, unix_time: int | None) -> R
     return [(b":status", b"%d" % status), *encode_headers(headers), (b"x-content-type-options", b"nosniff")]
 
 
+def _counted(header_bytes: int) -> int:
+    """Return how much of a connection's header memory counts toward the budget.
+
+    Each connection has room for one request with large headers, even if another has used up the headers' share.
+    """
+    return max(0, header_bytes - LARGE_BYTES)
+
+
+def _no_header_memory() -> RpcError:
+    message = "the server does not have enough memory for the headers of this request; try again later"
+    error = RpcError(Code.RESOURCE_EXHAUSTED, message, executed=False)
+    return with_advice(error, "increase max_memory_bytes on the server", separator=", or ")
+
+
 class RequestDecoder(HeaderDecoder):
     """Decodes request headers. It stores the last method, path and query, and renames `:authority` to `host`."""
 
@@ -90,7 +105,7 @@ class Http2Exchange(Exchange):
 
     Attributes:
         raw_headers: The request headers as they were received, including repeated ones.
-        headers_held: The bytes of the memory budget that the headers use until the stream closes.
+        headers_held: The memory that is counted for the headers until the stream closes.
         received: Whether the whole request has been received.
         finished: Whether the response has ended or the stream was reset.
         is_streaming: Whether the response may wait indefinitely for the client to read it.
@@ -263,7 +278,7 @@ class Http2Exchange(Exchange):
         if self._held:
             self._release()
         if self.headers_held:
-            self._connection.give_memory(self.headers_held)
+            self._connection.give_header_memory(self.headers_held)
             self.headers_held = 0
         if self._withheld > 0:
             self.resume_body()
@@ -325,6 +340,7 @@ class Http2Connection(Http2Link):
         self.decoder = RequestDecoder()
         self.detached: set[asyncio.Task[None]] = set()
         self._held_bytes = 0  # see `take_memory`
+        self._header_bytes = 0  # see `_take_header_memory`
         self._excused_s = 0.0  # see `detach`
         self._outflow: Outflow
         self._opened_at = self._active_at = self.loop.time()
@@ -387,8 +403,8 @@ class Http2Connection(Http2Link):
             _HEADER_COPIES * self.decoder.size + _HEADER_OVERHEAD_BYTES * len(headers) - _FREE_HEADER_BYTES
         )
         if excess > 0:
-            if not self.take_memory(excess):
-                self._reject(stream, headers, self.dispatcher.no_memory())
+            if not self._take_header_memory(excess):
+                self._reject(stream, headers, _no_header_memory())
                 return
             exchange.headers_held = excess
         self._active_at = self.read_at
@@ -406,8 +422,22 @@ class Http2Connection(Http2Link):
         self.streams[stream] = exchange = Http2Exchange(self, stream, list(kept.items()))
         self.fail_request(exchange, error)
 
+    def _take_header_memory(self, size: int) -> bool:
+        """Count the headers of a request toward their share of the budget. Return False if there is no room."""
+        needed = _counted(self._header_bytes + size) - _counted(self._header_bytes)
+        if needed and not self.dispatcher.header_memory.take(needed):
+            return False
+        self._header_bytes += size
+        return True
+
+    def give_header_memory(self, size: int) -> None:
+        """Release the memory of a request's headers."""
+        freed = _counted(self._header_bytes) - _counted(self._header_bytes - size)
+        self.dispatcher.header_memory.give(freed)
+        self._header_bytes -= size
+
     def take_memory(self, size: int) -> bool:
-        """Count headers or a small unfinished body toward the memory budget. Return False if there is no room."""
+        """Count a small unfinished body toward the memory budget. Return False if there is no room."""
         budget = self.dispatcher.budget
         # As with HTTP/1.1, each connection has room for one small request even if the budget is full.
         if self._held_bytes + size > LARGE_BYTES and budget.used + size > budget.limit:
