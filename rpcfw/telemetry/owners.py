@@ -168,6 +168,11 @@ def _of_servers(servers: list[Server]) -> Iterator[Measurement]:
             "Maximum number of running handlers.",
             sum(server.limits.max_running for server in servers),
         ),
+        (
+            "waiting",
+            "One-way calls that wait in the backlog.",
+            sum(server._dispatcher.backlog.waiting for server in servers),
+        ),
         ("connections", "Connected clients.", sum(server.connections for server in servers)),
         (
             "max_connections",

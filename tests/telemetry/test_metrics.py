@@ -14,6 +14,7 @@ import rpcfw
 from rpcfw import ClusterOptions, Code, RpcError, ServiceError
 from rpcfw._core.observers.observer import RefusedRequest
 from rpcfw.telemetry import OpenTelemetryMetrics, PrometheusMetrics, Tracing
+from tests.protocols.native.one_way import Mail
 from tests.support.harness import Harness, limits, until
 from tests.telemetry.conftest import Metrics, Spans
 
@@ -207,6 +208,18 @@ async def test_the_process_and_the_servers_limits_are_reported(harness: Harness,
     assert (metrics.value("rpcfw_event_loop_tasks") or 0) >= 1
     assert (metrics.value("rpcfw_gc_pause_seconds_count", cpython_gc_generation="2") or 0) >= 1
     await until(lambda: metrics.value("rpcfw_event_loop_lag_seconds_count"))
+
+
+async def test_one_way_calls_in_the_backlog_are_reported(harness: Harness, metrics: Metrics) -> None:
+    mail = Mail()
+    server = await harness.serve(mail, observers=[metrics], limits=limits(max_running=2))
+    stub = harness.connect(server).stub(Mail)
+    for number in range(7):
+        await stub.hold(number)
+    await until(lambda: metrics.value("rpcfw_server_waiting") == 5)
+    mail.may_end.set()
+    await until(lambda: len(mail.finished) == 7)
+    assert metrics.value("rpcfw_server_waiting") == 0
 
 
 @pytest.mark.linux(reason="prometheus_client reads the process metrics from /proc")

@@ -8,18 +8,22 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable
 from typing import Any, Protocol
 
 import msgspec
 
-from rpcfw._core.budget import Budget
+from rpcfw._core.budget import Budget, BudgetShare
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.speedups import Counts
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher.context import ServerContext
 from rpcfw._protocols.dispatcher.pool_shares import PoolShare, PoolTimer
 from rpcfw.errors import Code, RpcError
+
+logger = get_logger("rpcfw")
 
 _BUDGET_DIVISOR = 4
 """Waiting requests may use a quarter of the memory budget."""
@@ -29,6 +33,9 @@ _RESERVE_DIVISOR = 10
 """Waiting requests leave up to a tenth of `max_running` for other calls."""
 _STARTS_PER_ITERATION = 64
 """Handlers can run as soon as they start, so the loop must get to read in between."""
+_LONG_WAIT_S = 10.0
+"""A request that has waited for this long causes a warning."""
+_WARNING_INTERVAL_S = 60.0
 
 
 class WaitingRequest(msgspec.Struct):
@@ -39,6 +46,7 @@ class WaitingRequest(msgspec.Struct):
         size: The size of the request's body.
         start: Starts or rejects the call. Returns its context if its handler is still running.
         pool: The pool that runs the method, or None for the event loop.
+        arrived_at: The loop time at which the request began to wait.
         followers: Called once the request has left the backlog.
     """
 
@@ -46,15 +54,22 @@ class WaitingRequest(msgspec.Struct):
     size: int
     start: Callable[[], ServerContext | None]
     pool: PoolShare | None
+    arrived_at: float
     followers: list[Callable[[], None]] | None = None
 
 
 class _Running(msgspec.Struct):
-    """A running call, and the parts of a worker that it has taken from its pool."""
+    """A running call.
+
+    Attributes:
+        path: The method that was called.
+        pool: The pool that runs the method, or None if the call needs it no longer.
+        parts: The parts of a worker that the call has taken from its pool.
+    """
 
     path: str
     pool: PoolShare | None
-    parts: int
+    parts: int = 0
 
 
 class BacklogOwner(Protocol):
@@ -84,20 +99,23 @@ class Backlog:
 
     Attributes:
         progress: Notified when a request has left the backlog.
+        waiting: The number of waiting requests.
         running: The running calls that count as the backlog's, by their context or the future of their abandoned
             work. Pass the context to `remove_running` when a call ends.
     """
 
     def __init__(self, counts: Counts, budget: Budget) -> None:
         self.progress = Notifier()
+        self.waiting = 0
         self.running: dict[Hashable, _Running] = {}
         self._counts = counts
-        self._budget = budget
-        self._used_bytes = 0
+        self._memory = BudgetShare(budget, _BUDGET_DIVISOR)
         self._queues: dict[BacklogOwner, deque[WaitingRequest]] = {}
         self._ready = _Turns()  # the connections that only need a slot of the server
         self._blocked: dict[PoolShare, _Turns] = {}  # for every pool, the connections that wait for a worker
         self._next_turn: asyncio.Handle | None = None
+        self._wait_check: asyncio.TimerHandle | None = None
+        self._may_warn_at = -math.inf
         self._context = contextvars.Context()
 
     def __bool__(self) -> bool:
@@ -109,11 +127,10 @@ class Backlog:
 
     def add(self, owner: BacklogOwner, request: WaitingRequest) -> None:
         """Queue a request behind the connection's earlier ones. Raises RpcError if the backlog is full."""
-        size, limit = request.size + _OVERHEAD_BYTES, self._budget.limit // _BUDGET_DIVISOR
-        if self._used_bytes + size > limit or not self._budget.take(size):
+        if not self._memory.take(request.size + _OVERHEAD_BYTES):
             message = "no memory is left for waiting one-way calls; send fewer, or increase max_memory_bytes"
             raise RpcError(Code.RESOURCE_EXHAUSTED, message, executed=False)
-        self._used_bytes += size
+        self.waiting += 1
         if not self._queues:  # the calls of a new burst may be longer than those of the last one
             for pool in self._blocked:
                 pool.forget_durations()
@@ -124,6 +141,8 @@ class Backlog:
             self._context = contextvars.copy_context()  # the reader's, which belongs to no call
             self.wake(owner)
         self._queues[owner].append(request)
+        if self._wait_check is None:
+            self._schedule_wait_check(request)
 
     def follow(self, owner: BacklogOwner, function: Callable[[], None]) -> None:
         """Call a function after the requests that a connection has waiting now, of which there must be at least one."""
@@ -136,10 +155,28 @@ class Backlog:
         self._ready[owner] = None
         self.schedule()
 
-    def add_running(self, work: Hashable, path: str, pool: PoolShare | None) -> None:
-        """Count a running call as the backlog's, unless it already is."""
+    def add_running(
+        self, work: Hashable, path: str, pool: PoolShare | None, *, takes_worker: bool = True
+    ) -> None:
+        """Count a running call as the backlog's, unless it already is.
+
+        If `takes_worker` is false, the call only counts for a worker once it is passed to `take_worker`.
+        """
         if work not in self.running:
-            self.running[work] = _Running(path, pool, 0 if pool is None else pool.take(path))
+            self.running[work] = _Running(path, pool)
+            if takes_worker:
+                self.take_worker(work)
+
+    def take_worker(self, work: Hashable) -> None:
+        """Count one of the backlog's calls for a worker, unless it already has one. Other calls are ignored."""
+        call = self.running.get(work)
+        if call is not None and call.pool is not None and not call.parts:
+            call.parts = call.pool.take(call.path)
+
+    def postpone_worker(self, context: ServerContext) -> None:
+        """Free the worker of a call that must wait before it can use one, until `take_worker` is called."""
+        if (call := self.running.get(context)) is not None:
+            self._give_parts(call)
 
     def remove_running(self, work: Hashable, pool_s: float | None = None) -> None:
         """Stop counting a call that has ended. Calls that were never counted are ignored.
@@ -156,13 +193,17 @@ class Backlog:
             self._release_worker(call, timer.stop())
 
     def _release_worker(self, call: _Running, pool_s: float | None) -> None:
-        pool, call.pool = call.pool, None
-        if pool is None:
+        self._give_parts(call)
+        if call.pool is not None and pool_s is not None:
+            call.pool.record(call.path, pool_s)
+        call.pool = None
+
+    def _give_parts(self, call: _Running) -> None:
+        if call.pool is None:
             return
-        pool.give(call.parts)
-        if pool_s is not None:
-            pool.record(call.path, pool_s)
-        if self._blocked.get(pool):
+        call.pool.give(call.parts)
+        call.parts = 0
+        if self._blocked.get(call.pool):
             self.schedule()
 
     def count_until_done(self, context: ServerContext, work: asyncio.Future[Any]) -> None:
@@ -224,14 +265,17 @@ class Backlog:
             self._ready[owner] = None
             request = self._pop(queue)
             if (context := request.start()) is not None:
-                self.add_running(context, request.path, pool)
+                # The handler may have started at once, and already wait in a limiter.
+                self.add_running(context, request.path, pool, takes_worker=not context._is_in_limiter())
             self._after(owner, request)
 
     def _pop(self, queue: deque[WaitingRequest]) -> WaitingRequest:
         request = queue.popleft()
-        size = request.size + _OVERHEAD_BYTES
-        self._used_bytes -= size
-        self._budget.give(size)
+        self._memory.give(request.size + _OVERHEAD_BYTES)
+        self.waiting -= 1
+        if not self.waiting and self._wait_check is not None:
+            self._wait_check.cancel()
+            self._wait_check = None
         return request
 
     def _after(self, owner: BacklogOwner, request: WaitingRequest) -> None:
@@ -243,3 +287,33 @@ class Backlog:
             del self._queues[owner]
             self._ready.pop(owner, None)
             owner.on_backlog_end()
+
+    # Reporting long waits. A waiting request has no timeout, so nothing else would show that it is stuck.
+
+    def _schedule_wait_check(self, oldest: WaitingRequest) -> None:
+        at = max(oldest.arrived_at + _LONG_WAIT_S, self._may_warn_at)
+        loop = asyncio.get_running_loop()
+        self._wait_check = loop.call_at(at, self._check_wait, at, context=self._context)
+
+    def _check_wait(self, now: float) -> None:
+        """Log a warning if the oldest request has waited for long. `now` is the time for which this was scheduled."""
+        oldest = min((queue[0] for queue in self._queues.values()), key=lambda request: request.arrived_at)
+        if now >= oldest.arrived_at + _LONG_WAIT_S:
+            self._may_warn_at = now + _WARNING_INTERVAL_S
+            self._warn_of_wait(oldest, now - oldest.arrived_at)
+        self._schedule_wait_check(oldest)
+
+    def _warn_of_wait(self, oldest: WaitingRequest, waited_s: float) -> None:
+        if oldest.pool is not None and oldest.pool.is_full:
+            awaited, limits = "a free worker", "threads or processes"
+        else:
+            awaited, limits = "a running call to end", "max_streams or max_running"
+        logger.warning(
+            "%d one-way calls are waiting in the backlog; the oldest, of %s, has waited %.0f s for %s, and delays "
+            "the later ones of its connection; look for slow or hanging methods, or increase %s",
+            self.waiting,
+            oldest.path,
+            waited_s,
+            awaited,
+            limits,
+        )

@@ -64,10 +64,43 @@ async def test_the_wait_does_not_shorten_the_timeout(limit, caplog):
         await stub.send(20, 4)
         await asyncio.sleep(60)
         assert sorted(mail.finished) == [*range(20)]
-    assert caplog.messages == [
+    assert [message for message in caplog.messages if "waiting in the backlog" not in message] == [
         "a one-way call of tests.one_way.Mail/send failed with DEADLINE_EXCEEDED: it was cancelled at its timeout"
         "; to give it more time, increase timeout_s"
     ]
+
+
+@both_limits
+@virtual_time
+async def test_a_long_wait_is_logged_once_a_minute(limit, caplog):
+    async with mailing(limit, timeout_s=None) as (mail, stub, _, _):
+        for number in range(10):
+            await stub.hold(number)
+        warnings = []
+        for wait_s in (9.5, 1, 59, 1):
+            await asyncio.sleep(wait_s)
+            warnings.append(len(caplog.messages))
+        mail.may_end.set()
+        await asyncio.sleep(200)
+    assert warnings == [0, 1, 1, 2]
+    assert caplog.messages[1:] == [
+        "6 one-way calls are waiting in the backlog; the oldest, of tests.one_way.Mail/hold, has waited 70 s for a "
+        "running call to end, and delays the later ones of its connection; look for slow or hanging methods, or "
+        "increase max_streams or max_running"
+    ]
+
+
+@virtual_time
+async def test_a_lasting_backlog_is_not_logged_while_each_wait_is_short(caplog):
+    async with mailing(FEW_STREAMS) as (mail, stub, server, _):
+        for number in range(200):
+            await stub.send(number, 1)
+            if number >= 20:
+                await asyncio.sleep(0.25)
+                assert server._dispatcher.backlog
+        await asyncio.sleep(20)
+        assert len(mail.finished) == 200
+    assert not caplog.messages
 
 
 @pytest.mark.parametrize("limit", [FEW_STREAMS, limits(max_running=10)])

@@ -11,6 +11,7 @@ import rpcfw
 import rpcfw.testing
 from rpcfw import ConnectionLimits, RpcError, blocking
 from rpcfw._protocols.dispatcher.pool_shares import PoolShare
+from rpcfw.middleware import ConcurrencyLimit, only_for
 from tests.protocols.native.one_way import Mail, block, count_lost
 from tests.seed import seeded_rng
 from tests.support.harness import Harness, limits, until
@@ -461,3 +462,67 @@ def test_the_first_calls_of_a_burst_take_no_worker_if_their_methods_have_returne
         return waiting
 
     assert not rpcfw.testing.run(scenario)
+
+
+@rpcfw.service("tests.one_way.Office")
+class Office:
+    reports = events = 0
+
+    @rpcfw.method(oneway=True)
+    def report(self, _: None = rpcfw.Depends(slow_lookup)) -> None:
+        self.reports += 1
+
+    @rpcfw.method(oneway=True)
+    def audit(self, _: None = rpcfw.Depends(slow_commit)) -> None:
+        self.events += 1
+
+
+@pytest.mark.parametrize("earlier_events", [0, 40], ids=["first calls", "from the backlog"])
+def test_calls_in_the_queue_of_a_limiter_leave_the_workers_to_others(earlier_events):
+    async def scenario():
+        harness, office = Harness("mem"), Office()
+        limiter = only_for(Office, ConcurrencyLimit(1, queue=100, max_wait_s=100), methods=["report"])
+        limit = limits(threads=2, connection=ConnectionLimits(max_streams=40))
+        server = await harness.serve(office, limits=limit, middleware=[limiter])
+        stub = harness.connect(server, timeout_s=None).stub(Office)
+        for send, count in ((stub.audit, earlier_events), (stub.report, 20), (stub.audit, 60)):
+            for _ in range(count):
+                await send()
+        await asyncio.sleep(6)
+        events = office.events - earlier_events
+        await asyncio.sleep(30)
+        assert server._executors.thread_share._used == 0
+        await harness.close()
+        return events, office.reports
+
+    assert rpcfw.testing.run(scenario) == (60, 20)
+
+
+async def test_a_call_takes_a_worker_again_when_it_leaves_the_queue_of_a_limiter(monkeypatch):
+    monkeypatch.setattr(PoolShare, "record", lambda *_: None)  # so that all calls count as long
+    harness, gate, limiter = Harness("mem"), Gate(), ConcurrencyLimit(1, queue=100, max_wait_s=100)
+    limit = limits(threads=1, connection=ConnectionLimits(max_streams=3))
+    server = await harness.serve(gate, limits=limit, middleware=[limiter])
+    stub = harness.connect(server, timeout_s=None).stub(Gate)
+    try:
+        for number in range(10):
+            await stub.enter(number)
+        for finished in range(5):
+            await until(lambda finished=finished: server._dispatcher.served == finished and limiter.running)
+            await until(lambda: server._executors.thread_share.is_full)
+            gate.permits.release()
+    finally:
+        gate.permits.release(100)
+    await until(lambda: len(gate.finished) == 10)
+    await harness.close()
+
+
+async def test_a_long_wait_for_a_worker_names_the_limit_of_the_pool(monkeypatch, caplog):
+    monkeypatch.setattr("rpcfw._protocols.dispatcher.backlog._LONG_WAIT_S", 0.05)
+    async with gated() as (_, _, connect):
+        stub = connect().stub(Gate)
+        for number in range(11):
+            await stub.enter(number)
+        await until(lambda: caplog.messages)
+    assert "for a free worker" in caplog.messages[0]
+    assert caplog.messages[0].endswith("increase threads or processes")
