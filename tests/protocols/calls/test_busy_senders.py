@@ -169,6 +169,26 @@ async def test_a_recent_call_is_logged_if_the_server_closes_without_confirming_i
 
 @pytest.mark.linux(reason="the kernel reports unacknowledged bytes")
 @pytest.mark.both_loops
+@pytest.mark.parametrize("is_read", [False, True])
+async def test_closing_a_server_long_after_a_call_is_only_logged_if_the_call_was_not_read(is_read, caplog):
+    mail = Mail()
+    async with rpcfw.serve(mail, limits=QUIET) as server, rpcfw.connect(server.endpoint) as client:
+        await client.stub(Mail).ping()
+        session = connection_of(client).session
+        if not is_read:
+            (accepted,) = server._connections
+            accepted.session.link.pause_reading()
+        await client.stub(Mail).send(1)
+        await asyncio.sleep(0.3)
+        await until(lambda: session.is_acknowledged)
+        await server.close()
+        await until(lambda: session.closed)
+    assert mail.finished == ([1] if is_read else [])
+    assert ("may be lost" in caplog.text) != is_read
+
+
+@pytest.mark.linux(reason="the kernel reports unacknowledged bytes")
+@pytest.mark.both_loops
 @pytest.mark.parametrize("says_goodbye", [False, True])
 @pytest.mark.parametrize("is_written_late", [False, True])
 async def test_a_request_that_is_written_to_a_closed_server_is_logged(is_written_late, says_goodbye, caplog):

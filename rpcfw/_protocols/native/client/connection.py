@@ -17,7 +17,7 @@ from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.session import Session
 from rpcfw._protocols.native.wire.frames import PING, frame
 from rpcfw._protocols.native.wire.handshake import Hello
-from rpcfw.errors import ProtocolError
+from rpcfw.errors import Code, ProtocolError
 
 
 class ClientConnection(ClientRequests):
@@ -118,7 +118,9 @@ class ClientConnection(ClientRequests):
 
     async def deliver(self) -> bool:
         """Wait until the server has read the one-way calls that were sent. Return False if it has stopped reading."""
-        is_read = not self.has_undelivered_calls or await self._delivery.confirm()
+        is_read = True
+        if self.has_undelivered_calls:
+            is_read = await self._delivery.confirm(has_goaway=bool(self.farewell))
         for tunnel in self._undelivered_tunnels():
             is_read = is_read and await tunnel.deliver()
         return is_read
@@ -164,6 +166,7 @@ class ClientConnection(ClientRequests):
 
     def _goaway(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         self.farewell = bytes(body).decode(errors="replace")
+        self.is_sent_away = extra == Code.UNAVAILABLE
         self._delivery.on_goaway(self.next_stream)
         self._stop_accepting()
         if not self._pending and not self.session.has_references:

@@ -7,9 +7,11 @@ server handles frames in order, so its answer to a later request or ping confirm
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Collection
 
+from rpcfw._core.runtime.peer_timer import peer_timeout
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.connection import DELIVERY_STALL_S
 from rpcfw._protocols.native.session import Session
@@ -20,6 +22,8 @@ _IDLE_S = 5.0
 """After this time without a one-way call, a client counts as idle even if it has not heard from its server."""
 _CROSSING_S = 0.25
 """A GOAWAY frame that is read this soon after a one-way call may have been sent before that call arrived."""
+_CLOSING_S = 0.05
+"""A server that closes without a grace period does so within this time after its GOAWAY frame."""
 
 
 class Delivery:
@@ -71,8 +75,16 @@ class Delivery:
         is_recent = asyncio.get_running_loop().time() - self.sent_at < _IDLE_S
         return bool(is_recent or has_goaway or self._pending or self._session.has_undelivered_data)
 
-    async def confirm(self) -> bool:
+    async def confirm(self, *, has_goaway: bool) -> bool:
         """Ping the server and wait for its answer. If it stops reading, log a warning and return False."""
+        if has_goaway and self._crossed_at == -math.inf:
+            # The server has received the call. But if it closes with an unread ping, it resets the connection, which
+            # looks as if the call had not been read either.
+            with contextlib.suppress(TimeoutError):
+                async with peer_timeout(_CLOSING_S):
+                    await self._session.wait_closed()
+            if self._session.closed:
+                return False
         awaited = self.first_later_stream
         is_read = await self._session.is_read_by_peer(DELIVERY_STALL_S)
         if not is_read and not self._session.closed:
