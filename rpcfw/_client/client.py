@@ -278,7 +278,10 @@ class Client(ReplicationAware, PinAware):
 
     @property
     def event_counts(self) -> Mapping[tuple[EventKind, str], int]:
-        """Counts of the cluster events since the client was created, grouped by event kind and endpoint."""
+        """Counts of the cluster events since the client was created, grouped by event kind and endpoint.
+
+        Once there are 10,000 groups, the events that would need another one count under the endpoint `""`.
+        """
         return {} if self._cluster is None else self._cluster.counts
 
     def watch(self, interface: type) -> None:

@@ -47,7 +47,7 @@ _REGISTRY_CHECK_INTERVAL_S = 1.0
 _MAX_IGNORED_ADDRESSES = 1000
 """The maximum number of addresses with an unsupported scheme to log a warning for."""
 MAX_COUNTS = 10_000
-"""The maximum number of (event kind, endpoint) pairs to count. Further pairs are ignored."""
+"""The maximum number of (event kind, endpoint) pairs to count. Further events count without their endpoint."""
 
 
 class Cluster(RetryableHandler):
@@ -255,8 +255,9 @@ class Cluster(RetryableHandler):
     def emit(self, event: ClusterEvent) -> None:
         """Count a `ClusterEvent` and pass it to the `on_event` callback. Exceptions from the callback are logged."""
         key = (event.kind, event.endpoint)
-        if key in self.counts or len(self.counts) < MAX_COUNTS:
-            self.counts[key] += 1
+        if key not in self.counts and len(self.counts) >= MAX_COUNTS:
+            key = (event.kind, "")
+        self.counts[key] += 1
         try:
             self.options.on_event(event)
         except Exception:

@@ -28,7 +28,7 @@ class EventKind(enum.Enum):
     DRAINING = "draining"
     """A server announced that it is shutting down. It receives no new calls."""
     RESTARTED = "restarted"
-    """The server at an endpoint has restarted. Its statistics are reset."""
+    """Another process answers at an endpoint, after a restart or as another worker. Its statistics are reset."""
     HEALTH = "health"
     """A server reported unhealthy services, or that all of its services are healthy again."""
     EJECTED = "ejected"
@@ -76,10 +76,13 @@ EventListener = Callable[[ClusterEvent], None]
 
 FIRST_CONNECTION = "connected"
 """The reason of an `UP` event that does not end a fault."""
+WITHOUT_OUTAGE = " without an outage, as when another worker answers"
+"""The end of the reason of a `RESTARTED` event that does not end a fault."""
 
 
 def log_event(event: ClusterEvent) -> None:
     """Log an event to the `rpcfw.cluster` logger. This is the default listener."""
     is_first_connection = event.kind is EventKind.UP and event.reason == FIRST_CONNECTION
-    is_routine = event.kind is EventKind.ADDED or is_first_connection
+    is_other_worker = event.kind is EventKind.RESTARTED and event.reason.endswith(WITHOUT_OUTAGE)
+    is_routine = event.kind is EventKind.ADDED or is_first_connection or is_other_worker
     logger.log(logging.DEBUG if is_routine else logging.INFO, "%s", event)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from rpcfw._client.channels import Services, channel_to
-from rpcfw._client.cluster.events import FIRST_CONNECTION, ClusterEvent, EventKind
+from rpcfw._client.cluster.events import FIRST_CONNECTION, WITHOUT_OUTAGE, ClusterEvent, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.pacing import RetryPacers
 from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, Silence, SilenceWatch
@@ -169,9 +169,18 @@ class Peer:
         return self._state in (State.CONNECTING, State.RECONNECTING)
 
     def unlist(self) -> None:
-        """Emit the DOWN event that a graceful close has postponed, if any, because the peer will not reconnect."""
-        if self._state is State.RECONNECTING:
-            self._went_down("no longer listed in the registry")
+        """Emit the events that a graceful close has postponed, if any, because the peer will not reconnect."""
+        if self._state is not State.RECONNECTING:
+            return
+        # A server that shuts down leaves its registry, and then sends its clients away.
+        if self._was_sent_away and not self.draining:
+            self._emit_event(EventKind.DRAINING, _SHUTTING_DOWN)
+        self._went_down("no longer listed in the registry")
+
+    @property
+    def _was_sent_away(self) -> bool:
+        """Whether the peer is reconnecting because the server has asked it to close its connection."""
+        return self._state is State.RECONNECTING and bool(self._farewell)
 
     async def leave(self) -> None:
         """Close the connections to this server once the calls in progress have finished.
@@ -399,11 +408,11 @@ class Peer:
         has_health_changed = services != self.unhealthy
         self.unhealthy = services
         was_draining, self.draining = self.draining, draining
+        was_down = self._state is State.DOWN
         self._came_up()
         if before and before != self.instance:
-            self._emit_event(
-                EventKind.RESTARTED, f"the server's instance ID changed from {before} to {self.instance}"
-            )
+            change = f"the server's instance ID changed from {before} to {self.instance}"
+            self._emit_event(EventKind.RESTARTED, change if was_down else change + WITHOUT_OUTAGE)
         if draining and not was_draining:
             self._began_draining()
         elif has_health_changed:
@@ -461,9 +470,9 @@ class Peer:
 
     def _failed_to_connect(self, error: RpcError) -> None:
         """Enter DOWN, after a DRAINING event if the error shows that the server is shutting down."""
-        # A server also sends its clients away to replace old connections, but only a shutdown stops listening first.
-        was_sent_away = self._state is State.RECONNECTING and bool(self._farewell)
-        if was_sent_away and error.details.get("errno") in _NOT_LISTENING:
+        # A server also sends its clients away to replace old connections, but then it accepts new ones.
+        is_shutting_down = error.details.get("errno") in _NOT_LISTENING or "draining" in error.details
+        if self._was_sent_away and is_shutting_down:
             self._emit_event(EventKind.DRAINING, _SHUTTING_DOWN)
         self._went_down(error.message)
 

@@ -69,9 +69,9 @@ class ScriptedConnection(asyncio.BufferedProtocol):
         self.link.write(b"".join(self._withheld))
         self._withheld.clear()
 
-    def send_away(self):
+    def send_away(self, code=rpcfw.Code.UNAVAILABLE):
         """Ask the client to close the connection."""
-        self.link.write(frame(GOAWAY, 0, 0, 0, int(rpcfw.Code.UNAVAILABLE), b"please reconnect"))
+        self.link.write(frame(GOAWAY, 0, 0, 0, int(code), b"please reconnect"))
 
 
 class ScriptedServer:

@@ -8,7 +8,8 @@ import pytest
 import rpcfw
 from rpcfw import EventKind
 from rpcfw._client.cluster.events import log_event
-from tests.client.cluster.fleet import Desk
+from tests.client.cluster.fleet import Desk, Fleet
+from tests.client.cluster.scripted_server import Network, ScriptedServer
 from tests.support.harness import Harness
 from tests.support.virtual_time import virtual_time
 
@@ -69,6 +70,66 @@ async def test_a_first_connection_is_logged_if_it_ends_a_failure(caplog):
         await client.ready(Desk, nodes=2)
     assert logged_kinds(caplog, "mem://late") == ["down", "up"]
     await harness.close()
+
+
+@virtual_time
+async def test_another_worker_is_not_logged_as_a_restart(caplog):
+    server = ScriptedServer(instance="first")
+    network = Network(server)
+    async with network.client():
+        await asyncio.sleep(5)
+        server.status["instance"] = "second"
+        server.connections[0].send_away()
+        await asyncio.sleep(5)
+    assert network.kinds() == [EventKind.UP, EventKind.RESTARTED]
+    caplog.set_level(logging.DEBUG, "rpcfw.cluster")
+    log_event(network.events[-1])
+    assert [record.levelname for record in caplog.records] == ["DEBUG"]
+
+
+@pytest.mark.parametrize(
+    ("stop", "expected"), [("drain", [EventKind.DRAINING, EventKind.DOWN]), ("crash", [EventKind.DOWN])]
+)
+@virtual_time
+async def test_a_server_that_has_left_its_registry_is_only_draining_if_it_stops_gracefully(stop, expected):
+    async with Fleet() as fleet:
+        await fleet.open("a", "b")
+        await fleet.connect().ready(Desk, nodes=2)
+        await asyncio.sleep(5)
+        fleet.events.clear()
+        await fleet.unlist("a")
+        await asyncio.sleep(0.1)
+        await (fleet.servers["a"].drain() if stop == "drain" else fleet.crash("a"))
+        await asyncio.sleep(5)
+        assert fleet.kinds() == [*expected, EventKind.REMOVED]
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [(rpcfw.Code.UNAVAILABLE, [EventKind.DRAINING]), (rpcfw.Code.RESOURCE_EXHAUSTED, [])],
+)
+@virtual_time
+async def test_a_worker_that_sends_a_new_connection_away_is_draining_unless_it_is_full(code, expected):
+    server = ScriptedServer()
+    network = Network(server)
+    async with network.client():
+        await asyncio.sleep(5)
+        server.on_handshake = lambda connection: connection.send_away(code)
+        server.connections[0].send_away()
+        await asyncio.sleep(5)
+    assert network.kinds() == [EventKind.UP, *expected, EventKind.DOWN]
+
+
+@virtual_time
+async def test_events_are_counted_without_their_endpoint_once_the_table_is_full(monkeypatch):
+    monkeypatch.setattr("rpcfw._client.cluster.cluster.MAX_COUNTS", 4)
+    async with Fleet() as fleet:
+        await fleet.open(*"abcdef")
+        client = fleet.connect()
+        await client.ready(Desk, nodes=6)
+        assert client.event_counts.total() == len(fleet.events) == 12
+        assert client.event_counts[EventKind.UP, ""] == 6
+        assert len(client.event_counts) == 6
 
 
 @pytest.mark.parametrize(("kind", "level"), [(EventKind.ADDED, "DEBUG"), (EventKind.RETURNED, "INFO")])

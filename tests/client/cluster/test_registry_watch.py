@@ -175,7 +175,9 @@ async def test_a_server_that_is_removed_while_its_connection_is_being_replaced_i
         monkeypatch.setattr(type(fleet.harness.memory), "connect", never_connect)
         await is_reconnecting.wait()
         await registry.publish("mem://a")
-        assert fleet.kinds(of="c") == [EventKind.ADDED, EventKind.UP, EventKind.DOWN, EventKind.REMOVED]
+        # The client cannot tell this from a graceful shutdown.
+        ending = [EventKind.DRAINING, EventKind.DOWN, EventKind.REMOVED]
+        assert fleet.kinds(of="c") == [EventKind.ADDED, EventKind.UP, *ending]
 
 
 @virtual_time

@@ -124,7 +124,7 @@ class Connector:
                 self.awaits_handshake = True
                 await connection.opened(options.handshake_timeout_s)
             if not connection.usable:
-                raise _unavailable(f"{self._endpoint.address} is not accepting calls: {connection.farewell}")
+                raise self._not_accepting(connection)
         except TimeoutError as timeout:
             message = f"connecting to {self._endpoint.address} timed out after {options.attempt_s:g} s"
             error = _unavailable(f"{message} while resolving its name" if was_resolving(timeout) else message)
@@ -144,6 +144,11 @@ class Connector:
         connection.session.keep_alive(options.keepalive_s, options.keepalive_timeout_s)
         self._on_open(connection)
         return connection
+
+    def _not_accepting(self, connection: PooledConnection) -> RpcError:
+        message = f"{self._endpoint.address} is not accepting calls: {connection.farewell}"
+        # A new connection is neither idle nor old, so only a shutdown sends it away.
+        return _unavailable(message, {"draining": True} if connection.is_sent_away else None)
 
     def _native(self, on_closed: Callable[[], None]) -> PooledConnection:
         resources, options = self._shared.resources, self._shared.options
