@@ -66,31 +66,40 @@ class FollowedFile(Generic[T]):
         self.path = path
         self._parse = parse
         self._stamp: tuple[int, ...] | None = None
+        self._is_unreadable = False  # a lack of file descriptors can end without a change of the file
         self._checked_at = -math.inf
 
     def read(self) -> T:
         """Read and parse the file. Raises ValueError, with the path in the message, if that fails."""
         self._stamp = self._current_stamp()
+        self._is_unreadable = False
         try:
             return self._parse(self.path.read_bytes())
         except OSError as error:
+            self._is_unreadable = True
             raise ValueError(f"cannot read {self.path}: {error.strerror}") from None
         except ValueError as error:
             raise ValueError(f"failed to load {self.path}: {error}") from None
 
     def changed(self) -> T | None:
-        """Return the parsed contents if the file has changed, or None. An invalid file is logged once and ignored."""
+        """Return the parsed contents if the file has changed, or None.
+
+        An invalid file is ignored, and an unreadable one is tried again at the next check. Both are logged once.
+        """
         now = asyncio.get_running_loop().time()
         # The difference can be negative on another event loop, such as a simulated one. Check the file in that case.
         if 0 <= now - self._checked_at < _CHECK_INTERVAL_S:
             return None
         self._checked_at = now
-        if self._current_stamp() == self._stamp:
+        has_changed = self._current_stamp() != self._stamp
+        if not has_changed and not self._is_unreadable:
             return None
         try:
             return self.read()
         except ValueError as error:
-            logger.warning("%s; still using its previous content", error)
+            is_repeated = self._is_unreadable and not has_changed
+            if not is_repeated:
+                logger.warning("%s; still using its previous content", error)
             return None
 
     def force_check(self) -> None:

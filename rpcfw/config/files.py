@@ -63,6 +63,9 @@ class DiskSource(ResumableSource):
         self._path = self._permissions_of = Path(path).expanduser().absolute()
         # The version of each file that the last successful read used, by file name.
         self._accepted: dict[str, _Content] = {}
+        # A lack of file descriptors can end without a change of the file, so each recovery counts as a new version.
+        self._unreadable: list[Path] = []
+        self._recoveries = 0
 
     def read_now(self) -> dict[str, Any]:
         """Return the document without waiting for a writer to finish. Raises ConfigError."""
@@ -90,6 +93,7 @@ class DiskSource(ResumableSource):
         yield
         while True:
             await asyncio.sleep(POLL_S)
+            self._check_unreadable()
             version = self._version()
             # Report a new version once two checks in a row have seen it.
             if version == previous != reported:
@@ -202,17 +206,26 @@ class DiskSource(ResumableSource):
     def _version(self) -> object:
         """Return a value that changes when a file does. If the files cannot be listed, this is the error number."""
         try:
-            return [(path, _stamp(path.stat())) for path in self._paths().values()]
+            return self._recoveries, [(path, _stamp(path.stat())) for path in self._paths().values()]
         except OSError as error:
             return error.errno
 
+    def _check_unreadable(self) -> None:
+        """Count a recovery if a file or folder that the last read has failed on can be read now."""
+        remaining = [path for path in self._unreadable if not _is_readable(path)]
+        if remaining != self._unreadable:
+            self._unreadable = remaining
+            self._recoveries += 1
+
     def _contents(self) -> dict[str, _Content]:
+        self._unreadable = [self._path]  # until the files have been listed
         with _as_config_error(self.name):
             for _ in range(_ATTEMPTS):  # Kubernetes deletes the old version right after the swap
                 with contextlib.suppress(FileNotFoundError):
                     paths = self._paths()
                     contents = {name: _read_or_describe(path) for name, path in paths.items()}
                     if paths == self._paths():
+                        self._unreadable = [paths[name] for name in paths if contents[name].problem]
                         return contents
         raise ConfigError(self.name, "", "no such file or folder")
 
@@ -335,6 +348,17 @@ def _as_config_error(name: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise ConfigError(name, "", error.strerror or str(error)) from error
+
+
+def _is_readable(path: Path) -> bool:
+    try:
+        if path.is_dir():
+            os.listdir(path)
+        else:
+            _read(path)
+    except OSError:
+        return False
+    return True
 
 
 def _read_or_describe(path: Path) -> _Content:
