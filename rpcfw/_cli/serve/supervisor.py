@@ -244,11 +244,12 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         crashes, keeper = 0, asyncio.current_task()
         # A worker that is already serving must be watched until it exits, even if shutdown has begun.
-        while serving or (not self._shutdown_began.is_set() and self._keepers[number] is keeper):
+        while serving or self._is_keeper(number):
             started_at = loop.time()
             changes = self._watch.changes if self._watch else 0
             if serving is None:
-                worker = await self._start(number)
+                if (worker := await self._start_with_retries(number)) is None:
+                    return
                 ready = await self._wait_until_serving(worker)
             else:
                 worker, ready = serving, True
@@ -282,11 +283,35 @@ class Supervisor:
                 self._stop(self._grace_s)
                 return
             crashes = 1 if loop.time() - started_at >= STEADY_S else crashes + 1
-            delay_s = Backoff(FIRST_DELAY_S, MAX_DELAY_S).delay_s(crashes - 1)
-            say(f"{worker} {exit_reason(code)}; restarting in {delay_s:g} s")
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(delay_s):
-                    await self._shutdown_began.wait()
+            await self._back_off(f"{worker} {exit_reason(code)}; restarting", crashes)
+
+    async def _start_with_retries(self, number: int) -> WorkerProcess | None:
+        """Start a worker for its keeper, or return None if that keeper is no longer needed.
+
+        A shortage of processes, memory or file descriptors may pass, so it is only fatal if no worker is serving.
+        """
+        failures = 0
+        while self._is_keeper(number):
+            try:
+                return await self._start(number)
+            except OSError as error:
+                if not self._group.is_serving:
+                    raise
+                failures += 1
+                await self._back_off(f"cannot start worker {number}: {error}; retrying", failures)
+        return None
+
+    def _is_keeper(self, number: int) -> bool:
+        """Return whether the current task must keep a worker with this number running."""
+        return not self._shutdown_began.is_set() and self._keepers[number] is asyncio.current_task()
+
+    async def _back_off(self, message: str, failures: int) -> None:
+        """Print why a worker is missing, and wait until it may be started again or shutdown begins."""
+        delay_s = Backoff(FIRST_DELAY_S, MAX_DELAY_S).delay_s(failures - 1)
+        say(f"{message} in {delay_s:g} s")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(delay_s):
+                await self._shutdown_began.wait()
 
     async def _restart_on_request(self) -> None:
         """Run a rolling restart for each SIGHUP, until shutdown."""

@@ -11,6 +11,7 @@ import signal
 import socket
 import sys
 from asyncio.subprocess import Process
+from collections.abc import Iterator
 
 from rpcfw._cli.serve.run import RunOptions
 from rpcfw._cli.serve.signals import blocked
@@ -52,7 +53,7 @@ class WorkerProcess:
             return cls(number, process, link or socket.socket())
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
-        with theirs, blocked():
+        with theirs, blocked(), _closing_on_failure(ours):
             process = await asyncio.create_subprocess_exec(
                 *command,
                 str(theirs.fileno()),
@@ -101,6 +102,21 @@ class WorkerProcess:
 
     def __str__(self) -> str:
         return f"worker {self.number} (pid {self.process.pid})"
+
+
+@contextlib.contextmanager
+def _closing_on_failure(link: socket.socket) -> Iterator[None]:
+    """Close a worker's control socket and raise OSError if its start fails. That also ends a half-started worker."""
+    try:
+        yield
+    except OSError:
+        link.close()
+        raise
+    except (
+        RuntimeError
+    ) as error:  # Python 3.11 needs a thread for each child, which a limit on processes also counts
+        link.close()
+        raise OSError(str(error)) from error
 
 
 def exit_reason(code: int) -> str:
