@@ -141,12 +141,10 @@ def implied_markers(item: pytest.Item) -> Iterator[str]:
     if callspec.params.get("harness") == "unix":
         yield "posix"
     for name in ("slow", "long"):
-        if marker := item.get_closest_marker(f"{name}_cases"):
-            kept = marker.kwargs.get("but")
-            if kept not in callspec.id if kept else any(callspec.indices.values()):
-                yield name
-    if (marker := item.get_closest_marker("sampled")) and not is_in_sample(item):
-        yield marker.kwargs.get("others", "scenarios")
+        if item.get_closest_marker(f"{name}_cases") and any(callspec.indices.values()):
+            yield name
+    if item.get_closest_marker("sampled") and not is_in_sample(item):
+        yield "scenarios"
     if "seed" in callspec.params:
         seed = callspec.params["seed"]
         first = item.config.stash.setdefault(first_seeds, {}).setdefault(item.nodeid.partition("[")[0], seed)
