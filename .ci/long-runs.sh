@@ -11,7 +11,7 @@ make faults-consensus ROUNDS=4
 make faults-consensus ROUNDS=3 ARGS=--decorated
 make faults-upgrade ARGS="--writes 100"
 make faults-transactions ROUNDS=1
-make faults-coordinators FAILOVERS=7 # one for each scheme
+make faults-coordinators FAILOVERS=14 # a kill and a pause in each scheme
 make elections KILLS=3 ARGS="--p50 1 --p99 2" # higher limits, because the machine may be busy
 make demo-consensus ARGS="--rest 0.5"
 # These come last, because they need PostgreSQL, etcd and Redis.

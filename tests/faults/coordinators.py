@@ -3,7 +3,8 @@
     python -m tests.faults.coordinators [--failovers 100] [--scheme xa]
 
 Customers keep buying. At the end, the databases must agree with each other and with the responses to customers, and
-no participant may have obeyed a coordinator after its successor.
+no participant may have obeyed a coordinator after its successor. The schemes share the failovers, and a scheme that
+gets none fails.
 """
 
 from __future__ import annotations
@@ -64,6 +65,7 @@ class Run(transactions.Run):
     """Three coordinators and the rest of the shop."""
 
     module = "tests.faults.coordinators"
+    pauses = 0
 
     def _new_urls(self) -> dict[str, str]:
         urls = free_urls(["1", "2", "3", *servers.PARTICIPANTS])
@@ -73,20 +75,21 @@ class Run(transactions.Run):
         return self._urls["coordinator"].split(",")
 
     async def _disturb(self, rounds: int) -> None:
-        """Kill or temporarily suspend the leader under load."""
+        """Kill or temporarily suspend the leader under load. Every fourth failover is a pause, from the second on."""
         for number in range(rounds):
             await self._go_on()
             await asyncio.sleep(self._rng.uniform(0.0, 0.2))
             leader = self._servers[await self._leader()]
-            if number % 4 == 3:
+            if number % 4 == 1:
                 leader.stop()
                 await asyncio.sleep(STOPPED_S)
                 await self._go_on()
                 leader.go_on()
+                self.pauses += 1
             else:
                 await leader.kill()
                 await asyncio.gather(self._go_on(), leader.start())
-            self.kills += 1
+                self.kills += 1
 
     async def _leader(self) -> str:
         urls = self._coordinators()
@@ -125,13 +128,15 @@ async def play(schemes: list[str], failovers: int, seed: int) -> int:
                 failovers * (index + 1) // len(schemes) - failovers * index // len(schemes)
             )
             wrong += run.epochs()
+            if not run.kills + run.pauses:
+                wrong.append(f"no failover was tested; pass --failovers {len(schemes)} or more")
             refused = Path(folder, "refused")
             late = len(refused.read_text().splitlines()) if refused.exists() else 0
             told = run.told
             print(
-                f"{scheme}: {run.kills} failovers in {time.monotonic() - began:.0f} s, {len(told.bought)} orders "
-                f"bought, {told.failed} failed, {len(told.unknown)} unknown; {late} late commands refused; "
-                f"{'; '.join(wrong) or 'all adds up'}",
+                f"{scheme}: {run.kills} kills and {run.pauses} pauses in {time.monotonic() - began:.0f} s, "
+                f"{len(told.bought)} orders bought, {told.failed} failed, {len(told.unknown)} unknown; "
+                f"{late} late commands refused; {'; '.join(wrong) or 'all adds up'}",
                 flush=True,
             )
             failed |= bool(wrong)
