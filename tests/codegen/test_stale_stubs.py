@@ -10,8 +10,7 @@ import rpcfw.blocking
 import rpcfw_codegen
 from rpcfw.grpc import Grpc
 from rpcfw.middleware import IdempotencyCache
-
-from .conftest import REPOSITORY
+from tests.released.releases import RELEASES
 
 CONTRACT = """
 @rpcfw.service("shop.Orders")
@@ -121,21 +120,9 @@ def test_a_subclass_of_a_stub_can_have_other_parameters(project):
     assert Tea.place.__defaults__ == (3,)
 
 
-@pytest.mark.parametrize(
-    "release",
-    [
-        "r2026_12",
-        "r2026_12_2",
-        "r2026_12_3",
-        "r2026_12_4",
-        "r2026_12_5",
-        "r2027_01",
-        "r2027_01_2",
-        "r2027_01_3",
-    ],
-)
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_the_files_of_earlier_releases_are_compared(project, release):
-    recorded = REPOSITORY / "tests/released" / release / "programs/bakery"
+    recorded = release / "programs/bakery"
     shutil.copytree(recorded, project.root / "old_bakery", ignore=shutil.ignore_patterns("__pycache__"))
     project.load("old_bakery.stubs.contract")
     contract = project.root / "old_bakery/contract.py"
