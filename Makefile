@@ -22,8 +22,8 @@ demo: env-http ## search servers are stopped, restarted and killed while every c
 	@$(BIN)/python -m examples.search.demo $(ARGS)
 bench-transports: env-bench-transports ## compare TCP, Unix sockets, TLS, HTTP, gRPC and UDP in about a minute (ARGS=--help lists the options)
 	@$(BIN)/python -m benchmarks.transports $(ARGS)
-test: env-test ## the fast tests, in TESTERS=2 processes (ARGS='-k breaker' selects tests)
-	@$(PYTEST) -m 'not (scenarios or slow or long or integration)' $(ARGS)
+test: env-test ## the fast tests, in TESTERS=2 processes (ARGS=PATH or ARGS='-k breaker' runs those tests, including slow ones)
+	@$(PYTEST) -p tests.named_tests -m 'not (scenarios or slow or long or integration)' $(ARGS)
 docs: env-docs ## the manual as a site in build/site (ARGS=serve shows it in a browser)
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs $(or $(ARGS),build) --strict
 help: ## list the targets
