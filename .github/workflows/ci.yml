@@ -12,7 +12,7 @@ permissions:
 jobs:
   linux:
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 90
     container:
       # The integration tests install Debian's servers, and need user namespaces.
       image: python:3.11-bookworm
@@ -26,7 +26,7 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory '*'
-      - run: bash .ci/run
+      - run: bash .ci/run --strict # publish.yml relies on this job, so every step must run
 
   macos:
     runs-on: macos-latest
