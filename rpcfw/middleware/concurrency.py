@@ -11,7 +11,6 @@ from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.failures.public import with_advice
 from rpcfw._core.items import WatchedItems, through
-from rpcfw._core.results import context_of
 from rpcfw.errors import RpcError
 from rpcfw.health import HEALTH, WATCH
 from rpcfw.limiter.concurrency import Concurrency
@@ -114,8 +113,6 @@ class ConcurrencyLimit:
         ticket = slots.wait(priority, wake)
         if ticket is None:
             raise self._refusal(call, priority, expected_s)
-        if call.method.oneway and (context := context_of(call)) is not None:
-            context._enter_limiter()  # so that the server's backlog can give this call's worker to another
         timer = loop.call_at(now + longest_s, wake)
         try:
             await turn

@@ -173,11 +173,6 @@ class Backlog:
         if call is not None and call.pool is not None and not call.parts:
             call.parts = call.pool.take(call.path)
 
-    def postpone_worker(self, context: ServerContext) -> None:
-        """Free the worker of a call that must wait before it can use one, until `take_worker` is called."""
-        if (call := self.running.get(context)) is not None:
-            self._give_parts(call)
-
     def remove_running(self, work: Hashable, pool_s: float | None = None) -> None:
         """Stop counting a call that has ended. Calls that were never counted are ignored.
 
@@ -193,17 +188,13 @@ class Backlog:
             self._release_worker(call, timer.stop())
 
     def _release_worker(self, call: _Running, pool_s: float | None) -> None:
-        self._give_parts(call)
-        if call.pool is not None and pool_s is not None:
-            call.pool.record(call.path, pool_s)
-        call.pool = None
-
-    def _give_parts(self, call: _Running) -> None:
-        if call.pool is None:
+        pool, call.pool = call.pool, None
+        if pool is None:
             return
-        call.pool.give(call.parts)
-        call.parts = 0
-        if self._blocked.get(call.pool):
+        pool.give(call.parts)
+        if pool_s is not None:
+            pool.record(call.path, pool_s)
+        if self._blocked.get(pool):
             self.schedule()
 
     def count_until_done(self, context: ServerContext, work: asyncio.Future[Any]) -> None:
@@ -265,8 +256,9 @@ class Backlog:
             self._ready[owner] = None
             request = self._pop(queue)
             if (context := request.start()) is not None:
-                # The handler may have started at once, and already wait in a limiter.
-                self.add_running(context, request.path, pool, takes_worker=not context._is_in_limiter())
+                # This also counts a call that waits in a limiter, which would otherwise receive the whole backlog and
+                # reject most of it.
+                self.add_running(context, request.path, pool)
             self._after(owner, request)
 
     def _pop(self, queue: deque[WaitingRequest]) -> WaitingRequest:
@@ -310,7 +302,7 @@ class Backlog:
             awaited, limits = "a running call to end", "max_streams or max_running"
         logger.warning(
             "%d one-way calls are waiting in the backlog; the oldest, of %s, has waited %.0f s for %s, and delays "
-            "the later ones of its connection; look for slow or hanging methods, or increase %s",
+            "the later ones of its connection; look for methods or middleware that are slow, or increase %s",
             self.waiting,
             oldest.path,
             waited_s,

@@ -85,8 +85,8 @@ async def test_a_long_wait_is_logged_once_a_minute(limit, caplog):
     assert warnings == [0, 1, 1, 2]
     assert caplog.messages[1:] == [
         "6 one-way calls are waiting in the backlog; the oldest, of tests.one_way.Mail/hold, has waited 70 s for a "
-        "running call to end, and delays the later ones of its connection; look for slow or hanging methods, or "
-        "increase max_streams or max_running"
+        "running call to end, and delays the later ones of its connection; look for methods or middleware that are "
+        "slow, or increase max_streams or max_running"
     ]
 
 

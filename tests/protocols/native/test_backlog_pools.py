@@ -477,19 +477,22 @@ class Office:
         self.events += 1
 
 
-@pytest.mark.parametrize("earlier_events", [0, 40], ids=["first calls", "from the backlog"])
-def test_calls_in_the_queue_of_a_limiter_leave_the_workers_to_others(earlier_events):
+async def limited_office(harness, limiter):
+    office, limit = Office(), limits(threads=2, connection=ConnectionLimits(max_streams=40))
+    server = await harness.serve(
+        office, limits=limit, middleware=[only_for(Office, limiter, methods=["report"])]
+    )
+    return office, server, harness.connect(server, timeout_s=None).stub(Office)
+
+
+def test_the_first_calls_of_a_burst_leave_the_workers_to_others_while_they_wait_in_a_limiter():
     async def scenario():
-        harness, office = Harness("mem"), Office()
-        limiter = only_for(Office, ConcurrencyLimit(1, queue=100, max_wait_s=100), methods=["report"])
-        limit = limits(threads=2, connection=ConnectionLimits(max_streams=40))
-        server = await harness.serve(office, limits=limit, middleware=[limiter])
-        stub = harness.connect(server, timeout_s=None).stub(Office)
-        for send, count in ((stub.audit, earlier_events), (stub.report, 20), (stub.audit, 60)):
-            for _ in range(count):
-                await send()
+        harness = Harness("mem")
+        office, server, stub = await limited_office(harness, ConcurrencyLimit(1, queue=100, max_wait_s=100))
+        for send in [stub.report] * 20 + [stub.audit] * 60:
+            await send()
         await asyncio.sleep(6)
-        events = office.events - earlier_events
+        events = office.events
         await asyncio.sleep(30)
         assert server._executors.thread_share._used == 0
         await harness.close()
@@ -498,19 +501,32 @@ def test_calls_in_the_queue_of_a_limiter_leave_the_workers_to_others(earlier_eve
     assert rpcfw.testing.run(scenario) == (60, 20)
 
 
-async def test_a_call_takes_a_worker_again_when_it_leaves_the_queue_of_a_limiter(monkeypatch):
-    monkeypatch.setattr(PoolShare, "record", lambda *_: None)  # so that all calls count as long
+def test_the_backlog_does_not_overflow_the_queue_of_a_limiter():
+    async def scenario():
+        harness = Harness("mem")
+        office, _, stub = await limited_office(harness, ConcurrencyLimit(1, queue=20, max_wait_s=100))
+        for send in [stub.audit] * 40 + [stub.report] * 100:
+            await send()
+        await asyncio.sleep(200)
+        await harness.close()
+        return office.reports
+
+    assert rpcfw.testing.run(scenario) == 100
+
+
+async def test_a_first_call_of_a_burst_takes_a_worker_when_it_leaves_a_limiter():
     harness, gate, limiter = Harness("mem"), Gate(), ConcurrencyLimit(1, queue=100, max_wait_s=100)
-    limit = limits(threads=1, connection=ConnectionLimits(max_streams=3))
+    limit = limits(threads=1, connection=ConnectionLimits(max_streams=5))
     server = await harness.serve(gate, limits=limit, middleware=[limiter])
-    stub = harness.connect(server, timeout_s=None).stub(Gate)
+    stub, dispatcher = harness.connect(server, timeout_s=None).stub(Gate), server._dispatcher
     try:
         for number in range(10):
             await stub.enter(number)
-        for finished in range(5):
-            await until(lambda finished=finished: server._dispatcher.served == finished and limiter.running)
-            await until(lambda: server._executors.thread_share.is_full)
-            gate.permits.release()
+        await until(lambda: dispatcher.backlog.waiting == 5)
+        gate.permits.release()
+        await until(lambda: dispatcher.served == 1)
+        second = next(iter(dispatcher.backlog.running.values()))
+        await until(lambda: second.parts)
     finally:
         gate.permits.release(100)
     await until(lambda: len(gate.finished) == 10)
