@@ -76,7 +76,7 @@ class PooledConnection:
         peer: The endpoint's address, for error messages.
         draining: Whether the connection has stopped accepting calls.
         farewell: The reason that the server gave for closing the connection.
-        is_sent_away: Whether a native server has asked the client to leave, as opposed to rejecting it.
+        is_sent_away: Whether the server has asked the client to leave, as opposed to rejecting it.
         clock: Returns the event loop's time.
         next_stream: The number of the next call.
     """

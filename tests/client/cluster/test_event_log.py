@@ -8,6 +8,8 @@ import pytest
 import rpcfw
 from rpcfw import EventKind
 from rpcfw._client.cluster.events import log_event
+from rpcfw._protocols.grpc.http2.server import Http2Connection
+from rpcfw.grpc import Grpc
 from tests.client.cluster.fleet import Desk, Fleet
 from tests.client.cluster.scripted_server import Network, ScriptedServer
 from tests.support.harness import Harness
@@ -118,6 +120,34 @@ async def test_a_worker_that_sends_a_new_connection_away_is_draining_unless_it_i
         server.connections[0].send_away()
         await asyncio.sleep(5)
     assert network.kinds() == [EventKind.UP, *expected, EventKind.DOWN]
+
+
+@pytest.mark.parametrize(("is_full", "expected"), [(False, [EventKind.DRAINING]), (True, [])])
+@virtual_time
+async def test_a_grpc_worker_that_sends_a_new_connection_away_is_draining(is_full, expected, monkeypatch):
+    harness, events = Harness("mem"), []
+    server = await harness.serve(Slow(), protocols=[Grpc(reflection=False)])
+    cluster = rpcfw.ClusterOptions(on_event=lambda event: events.append(event.kind))
+    url = f"{server.endpoint}?protocol=grpc"
+    async with rpcfw.connect(url, transports=harness.transports, cluster=cluster) as client:
+        await client.ready(Slow)
+        await asyncio.sleep(5)
+        events.clear()
+        accept = Http2Connection.connection_made
+
+        def accept_and_close(connection, link):
+            accept(connection, link)
+            if is_full:
+                connection.abort()
+            else:
+                connection.shut_down()
+
+        monkeypatch.setattr(Http2Connection, "connection_made", accept_and_close)
+        (connection,) = server._host.connections._open
+        connection.shut_down()
+        await asyncio.sleep(5)
+    assert events == [*expected, EventKind.DOWN]
+    await harness.close()
 
 
 @virtual_time

@@ -56,7 +56,7 @@ class SessionEvents(Protocol):
     def on_settings(self, max_streams: int) -> None:
         """Handle the server's settings."""
 
-    def on_goaway(self, reason: str) -> None:
+    def on_goaway(self, reason: str, *, is_error: bool) -> None:
         """Handle the server's request not to start more calls."""
 
     def on_window_leak(self) -> None:
@@ -290,9 +290,8 @@ class ClientSession(Http2Link):
                 "%s sent too_many_pings; using keepalive_s=%g from now on. Check the server's ping policy"
             )
             logger.warning(message, self._events.peer, slower_s)
-        self._events.on_goaway(
-            text or (f"HTTP/2 error code {code}" if code else "the server is closing the connection")
-        )
+        default_reason = f"HTTP/2 error code {code}" if code else "the server is closing the connection"
+        self._events.on_goaway(text or default_reason, is_error=code != ResetCode.NO_ERROR)
 
     def on_window_leak(self) -> None:
         self._events.on_window_leak()
