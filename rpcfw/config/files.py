@@ -158,7 +158,10 @@ class DiskSource(ResumableSource):
         """
         if not self._path.exists():
             return "missing"
-        return "empty" if self._path.is_file() and not _read_or_describe(self._path).data.strip() else ""
+        if not self._path.is_file():
+            return ""
+        content = _read_or_describe(self._path)
+        return "" if content.problem or content.data.strip() else "empty"
 
     def _size_of_lines(self) -> int:
         """Return the file's size in bytes if it ends with a line break and is not JSON, and otherwise 0.
@@ -218,7 +221,7 @@ class DiskSource(ResumableSource):
             self._recoveries += 1
 
     def _contents(self) -> dict[str, _Content]:
-        self._unreadable = [self._path]  # until the files have been listed
+        self._unreadable = [self._path]  # this remains if listing the files raises an error
         with _as_config_error(self.name):
             for _ in range(_ATTEMPTS):  # Kubernetes deletes the old version right after the swap
                 with contextlib.suppress(FileNotFoundError):

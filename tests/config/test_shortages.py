@@ -80,5 +80,6 @@ async def test_traffic_rules_are_loaded_after_the_shortage(tmp_path, monkeypatch
     with no_free_descriptors():
         await until(lambda: "cannot read the traffic rules" in caplog.text)
     await until(lambda: caplog.text.count("loaded 1 traffic rules") == 2)
-    assert caplog.text.count("cannot read the traffic rules") == 1
+    (warning,) = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert warning.startswith("cannot read the traffic rules")
     await harness.close()
