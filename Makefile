@@ -48,7 +48,7 @@ test-integration: servers env-integration ## tests that need real servers, other
 	@$(PYTEST) -m 'integration and not long and not peers' $(ARGS)
 test-peers: peers env-integration ## calls to and from Dubbo for Java and Kratos (Linux; needs Maven, a JDK and Go)
 	@$(PYTEST) -m peers tests/peers $(ARGS)
-test-long: servers env-integration ## long simulations, further seeds and floods; without ARGS, also a sample of each sim-* and faults-* target
+test-long: servers env-integration ## long simulations, further seeds and the largest requests; without ARGS, also a sample of each sim-* and faults-* target
 	@$(PYTEST) -m long $(or $(ARGS),&& sh .ci/long-runs.sh)
 test-stalled: servers env-integration ## all tests except the peers', with their processes paused at random (Linux)
 	@$(BIN)/python tests/stalls.py -- $(BIN)/python -m pytest -m 'not peers' -n 4 --dist worksteal $(ARGS)

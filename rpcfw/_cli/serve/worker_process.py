@@ -112,9 +112,8 @@ def _closing_on_failure(link: socket.socket) -> Iterator[None]:
     except OSError:
         link.close()
         raise
-    except (
-        RuntimeError
-    ) as error:  # Python 3.11 needs a thread for each child, which a limit on processes also counts
+    except RuntimeError as error:
+        # Python 3.11 needs a thread for each child, which a limit on processes also counts.
         link.close()
         raise OSError(str(error)) from error
 

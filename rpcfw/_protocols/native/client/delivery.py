@@ -76,8 +76,9 @@ class Delivery:
         return bool(is_recent or has_goaway or self._pending or self._session.has_undelivered_data)
 
     async def confirm(self, *, has_goaway: bool) -> bool:
-        """Ping the server and wait for its answer. If it stops reading, log a warning and return False."""
-        if has_goaway and self._crossed_at == -math.inf:
+        """Ping the server, and return whether it has answered. If it stops reading, log a warning."""
+        has_crossed_goaway = self._crossed_at != -math.inf
+        if has_goaway and not has_crossed_goaway:
             # The server has received the call. But if it closes with an unread ping, it resets the connection, which
             # looks as if the call had not been read either.
             with contextlib.suppress(TimeoutError):
