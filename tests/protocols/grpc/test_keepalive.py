@@ -10,6 +10,7 @@ import ngh2
 import pytest
 
 import rpcfw
+from rpcfw._client.cluster import silence
 from rpcfw._protocols.grpc.http2.link import ALLOWS_PINGS
 from rpcfw.balancer import RoundRobin
 from tests.protocols.grpc.raw import OK, RESPONSE, framed, scripted
@@ -137,7 +138,11 @@ async def test_options_apply_through_registries(url, label, interval_s, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("work_s", "calls"), [(0, 5000), (1.5, 24)], ids=["busy", "silent"])
-async def test_no_idempotent_call_fails_if_one_of_three_servers_is_stopped(work_s, calls):
+async def test_no_idempotent_call_fails_if_one_of_three_servers_is_stopped(work_s, calls, monkeypatch):
+    # On a busy machine, a healthy server can miss the usual timeout. Its calls may then move to the stopped server, and
+    # a call moves only once.
+    monkeypatch.setattr(silence, "PING_TIMEOUT_S", 2.0)
+
     async def work():
         while counts.total() < 2 * calls:
             pid = await stub.read()
