@@ -473,6 +473,14 @@ class Office:
         self.reports += 1
 
     @rpcfw.method(oneway=True)
+    def summary(self, _: None = rpcfw.Depends(slow_lookup)) -> None:
+        self.reports += 1
+
+    @rpcfw.method(oneway=True)
+    async def notify(self) -> None:
+        await asyncio.sleep(0.1)
+
+    @rpcfw.method(oneway=True)
     def audit(self, _: None = rpcfw.Depends(slow_commit)) -> None:
         self.events += 1
 
@@ -480,7 +488,7 @@ class Office:
 async def limited_office(harness, limiter):
     office, limit = Office(), limits(threads=2, connection=ConnectionLimits(max_streams=40))
     server = await harness.serve(
-        office, limits=limit, middleware=[only_for(Office, limiter, methods=["report"])]
+        office, limits=limit, middleware=[only_for(Office, limiter, methods=["report", "summary"])]
     )
     return office, server, harness.connect(server, timeout_s=None).stub(Office)
 
@@ -501,35 +509,45 @@ def test_the_first_calls_of_a_burst_leave_the_workers_to_others_while_they_wait_
     assert rpcfw.testing.run(scenario) == (60, 20)
 
 
-def test_the_backlog_does_not_overflow_the_queue_of_a_limiter():
+@pytest.mark.parametrize(
+    ("first_reports", "later", "most_rejected"),
+    [(0, "report", 0), (21, "report", 0), (20, "summary", 0), (21, "summary", 1)],
+)
+def test_the_backlog_does_not_overflow_the_queue_of_a_limiter(first_reports, later, most_rejected, caplog):
+    """If another method shares a full limiter, the backlog only learns that from its first call."""
+
     async def scenario():
         harness = Harness("mem")
         office, _, stub = await limited_office(harness, ConcurrencyLimit(1, queue=20, max_wait_s=100))
-        for send in [stub.audit] * 40 + [stub.report] * 100:
+        for send in [stub.report] * first_reports + [stub.notify] * 40 + [getattr(stub, later)] * 100:
             await send()
         await asyncio.sleep(200)
         await harness.close()
         return office.reports
 
-    assert rpcfw.testing.run(scenario) == 100
+    rejected = first_reports + 100 - rpcfw.testing.run(scenario)
+    assert rejected == count_lost(caplog) <= most_rejected
 
 
 async def test_a_first_call_of_a_burst_takes_a_worker_when_it_leaves_a_limiter():
     harness, gate, limiter = Harness("mem"), Gate(), ConcurrencyLimit(1, queue=100, max_wait_s=100)
     limit = limits(threads=1, connection=ConnectionLimits(max_streams=5))
-    server = await harness.serve(gate, limits=limit, middleware=[limiter])
-    stub, dispatcher = harness.connect(server, timeout_s=None).stub(Gate), server._dispatcher
+    server = await harness.serve(gate, Journal(), limits=limit, middleware=[limiter])
+    client = harness.connect(server, timeout_s=None)
+    stub, dispatcher = client.stub(Gate), server._dispatcher
     try:
-        for number in range(10):
+        for number in range(5):
             await stub.enter(number)
+        for _ in range(5):
+            await client.stub(Journal).thread()
         await until(lambda: dispatcher.backlog.waiting == 5)
+        second = [*dispatcher.backlog.running.values()][1]
+        assert not second.parts
         gate.permits.release()
-        await until(lambda: dispatcher.served == 1)
-        second = next(iter(dispatcher.backlog.running.values()))
         await until(lambda: second.parts)
     finally:
         gate.permits.release(100)
-    await until(lambda: len(gate.finished) == 10)
+    await until(lambda: dispatcher.served == 10)
     await harness.close()
 
 
