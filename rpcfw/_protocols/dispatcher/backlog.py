@@ -240,8 +240,6 @@ class Backlog:
 
     def _next_turns(self) -> _Turns:
         """Return the connections that may start a request. Those that have waited for a worker come first."""
-        # `wake` can also put a blocked connection in `_ready`. If it started its last request from there, `_blocked`
-        # would keep a connection that has no queue.
         for pool, turns in self._blocked.items():
             if turns and not pool.is_full:
                 return turns
@@ -260,6 +258,8 @@ class Backlog:
         if pool is not None and not pool.has_room_for(queue[0].path):
             self._blocked[pool][owner] = None
         elif owner.has_one_way_slot():
+            if pool is not None:  # `wake` can put a blocked connection in `_ready` too
+                self._blocked[pool].pop(owner, None)
             self._ready[owner] = None
             request = self._pop(queue)
             is_trial = pool is not None and pool.begin_trial(request.path)

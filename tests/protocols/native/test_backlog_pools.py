@@ -560,3 +560,34 @@ async def test_a_long_wait_for_a_worker_names_the_limit_of_the_pool(monkeypatch,
         await until(lambda: caplog.messages)
     assert "for a free worker" in caplog.messages[0]
     assert caplog.messages[0].endswith("increase threads or processes")
+
+
+def test_random_bursts_of_limited_and_other_methods_all_run(caplog):
+    rng = seeded_rng()
+
+    async def send_bursts(stub):
+        sends = [stub.report, stub.summary, stub.audit, stub.notify]
+        for send in rng.choices(sends, k=4):
+            for _ in range(4):
+                await send()
+            await asyncio.sleep(rng.choice([0, 0, 0.3, 2]))
+
+    async def scenario():
+        harness, limiter = Harness("mem"), ConcurrencyLimit(1, queue=100, max_wait_s=1000)
+        limit = limits(
+            threads=rng.choice([1, 2]), connection=ConnectionLimits(max_streams=rng.choice([3, 5]))
+        )
+        middleware = [only_for(Office, limiter, methods=["report", "summary"])]
+        server = await harness.serve(Office(), limits=limit, middleware=middleware)
+        await asyncio.gather(
+            *(send_bursts(harness.connect(server, timeout_s=None).stub(Office)) for _ in range(3))
+        )
+        await asyncio.sleep(60)
+        assert server._dispatcher.served == 48
+        assert not server._executors.thread_share._postponed
+        await harness.close()
+
+    for _ in range(30):
+        rpcfw.testing.run(scenario)
+    assert not [record for record in caplog.records if record.exc_info]
+    assert count_lost(caplog) == 0
