@@ -37,6 +37,9 @@ _PING_POLL_S = 0.15
 """Two polls must fit into the 0.4 seconds after which a cluster considers a node stalled."""
 _BYTES_ACKED = slice(120, 128)
 """The position of `tcpi_bytes_acked` in Linux's `struct tcp_info`."""
+_MIN_RTT_US = slice(148, 152)
+"""The position of `tcpi_min_rtt`."""
+_UNKNOWN_RTT_US = 2**32 - 1
 
 
 class Outflow:
@@ -85,7 +88,12 @@ class Outflow:
         The result is exact for TCP on Linux. Otherwise, it omits bytes that new data has replaced between two calls.
         """
         self.last_read_at(now)
-        return _acknowledged_bytes(self._socket) or self._drained
+        return _tcp_info(self._socket, _BYTES_ACKED) or self._drained
+
+    def round_trip_s(self) -> float:
+        """Return the shortest round trip that the kernel has seen, or 0 if it does not report one."""
+        microseconds = _tcp_info(self._socket, _MIN_RTT_US)
+        return 0.0 if microseconds == _UNKNOWN_RTT_US else microseconds / 1e6
 
     def record_read(self, now: float) -> None:
         """Record that the peer has read. Call this in `resume_writing`, because new data will refill the buffers."""
@@ -174,12 +182,12 @@ def _transport_below_tls(link: Link) -> Link | None:
     return next((field for field in fields if type(field).__name__ == "TCPTransport"), None)
 
 
-def _acknowledged_bytes(sock: Any) -> int:
-    """Return the total number of bytes that the peer has acknowledged, or 0 if that is unknown."""
+def _tcp_info(sock: Any, field: slice) -> int:
+    """Return a field of Linux's `struct tcp_info`, or 0 if it is unknown."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError, ValueError, AttributeError):  # not an open TCP socket
-            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
-            return int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, field.stop)
+            return int.from_bytes(info[field], sys.byteorder)
     return 0
 
 

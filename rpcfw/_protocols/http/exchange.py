@@ -183,6 +183,10 @@ class Exchange(abc.ABC):
     def resume_body(self) -> None:
         """Start or resume reading the request body. This answers ``Expect: 100-continue``."""
 
+    def request_more_body(self) -> None:
+        """Resume reading a streamed body, because the handler has read all that has arrived."""
+        self.resume_body()
+
 
 Application = Callable[[Exchange], None]
 """Handles a request. It is called once the request headers have been received."""

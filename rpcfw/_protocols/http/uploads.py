@@ -106,7 +106,7 @@ class Upload:
             elif self.is_received:
                 self._is_done, self._items = True, self._read_last()
             else:
-                self._exchange.resume_body()
+                self._exchange.request_more_body()
                 await self._changed.next_change()
 
     async def aclose(self) -> None:

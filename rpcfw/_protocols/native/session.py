@@ -14,10 +14,11 @@ from typing import Any
 
 import msgpack
 
-from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.limits import ConnectionLimits, has_growing_windows
 from rpcfw._core.speedups import Receiver
 from rpcfw._core.speedups.plain import OnFrame
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.window_growth import MIN_ROUND_TRIP_S, WindowGrowth
 from rpcfw._protocols.native.busy_poller import BusyPoller
 from rpcfw._protocols.native.frame_writer import WRITE_HIGH_BYTES, FrameWriter
 from rpcfw._protocols.native.references import LinkedCodecs, ReferenceTable
@@ -78,6 +79,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         is_tunnel: whether this session runs inside another one, and carries its calls on references.
         has_calls: returns whether a client has calls in progress, apart from those on references.
         confirmed_at: the peer has answered a ping that was sent at this time.
+        grown_bytes: the total growth of the windows of incoming streams.
         has_crossed_close: whether the peer has closed its end before it had received all writes.
         delay_closing: called by `close` with its reason. If it returns True, the owner closes the session later.
     """
@@ -103,12 +105,14 @@ class Session(Receiver, asyncio.BufferedProtocol):
         "_progress_at",
         "_reason",
         "_reply_blocked_at",
+        "_round_trip_s",
         "_waiting_pongs",
         "allows_compression",
         "budget",
         "confirmed_at",
         "context",
         "delay_closing",
+        "grown_bytes",
         "has_calls",
         "has_crossed_close",
         "is_tunnel",
@@ -178,6 +182,8 @@ class Session(Receiver, asyncio.BufferedProtocol):
         # Created on demand, because it is large and few connections need it.
         self._link_closed_event: asyncio.Event | None = None
         self._pings = 0
+        self._round_trip_s = math.inf  # the shortest one so far
+        self.grown_bytes = 0
         self._latest_ping_at = self.confirmed_at = -math.inf
         self._waiting_pongs: dict[int, asyncio.Future[float]] = {}
         self._reason: str | None = None
@@ -482,6 +488,32 @@ class Session(Receiver, asyncio.BufferedProtocol):
     def _reference(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         self._reference_table().on_frame(flags, stream, bytes(body))
 
+    # Window growth
+
+    def window_growth(self) -> WindowGrowth | None:
+        """Return the growth of a new stream's window, or None if it is fixed or the peer is known to be near."""
+        if self._round_trip_s < MIN_ROUND_TRIP_S or not has_growing_windows(self.settings):
+            return None
+        return WindowGrowth(self, self.budget, self.settings.window_bytes)
+
+    def note_round_trip(self, sent_at: float) -> None:
+        """Note that the current frame answers one that was sent at the given time."""
+        self._round_trip_s = min(self._round_trip_s, self.heard_at - sent_at)
+
+    def round_trip_s(self) -> float:
+        """Return the shortest known round trip. If there is none yet, start measuring it and return 0."""
+        if self._round_trip_s != math.inf:
+            return self._round_trip_s
+        # This is a server, to which the handshake shows nothing. The answer to a ping waits behind the upload, so the
+        # kernel's value is better. But if that is short, it may only be the distance to a proxy.
+        kernel_s = self._outflow.round_trip_s()
+        if kernel_s >= MIN_ROUND_TRIP_S:
+            self._round_trip_s = kernel_s
+            return kernel_s
+        if not self._pings:
+            self._send_ping()
+        return 0.0
+
     # Heartbeats
 
     def _ping(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
@@ -499,6 +531,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self.ping_progress.stop()
         if extra == self._pings:
             self.confirmed_at = self._latest_ping_at
+            self.note_round_trip(self._latest_ping_at)
         if body:
             try:
                 # The limits only need to exceed the few entries of a real load report.

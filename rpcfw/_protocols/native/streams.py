@@ -23,6 +23,7 @@ from rpcfw._core.items import Batch, EncodedItem, Items, StreamStart
 from rpcfw._core.observers.observation import exact_clock
 from rpcfw._core.references import UNSENDABLE_REFERENCE, TooManyReferences
 from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._core.window_growth import WindowGrowth
 from rpcfw._protocols.native.batches import fitting_items, halves_of
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.wire.frames import ITEMS
@@ -331,8 +332,9 @@ class ItemReceiver:
     # Items are validated when they are consumed, unless they can contain references. The window bounds memory use, and
     # large batches count against the budget until they are consumed. This class is designed for a single consumer.
 
-    __slots__ = ("_abandon", "_batches", "_budget", "_ended", "_error", "_grant", "_path", "_plan", "_unreturned_cost",
-                 "_waiters", "_window", "arrived", "start", "traffic")  # fmt: skip
+    __slots__ = ("_abandon", "_batches", "_budget", "_ended", "_error", "_grant", "_growth", "_memory", "_path",
+                 "_plan", "_read_cost", "_unreturned_cost", "_waiters", "_window", "arrived", "start",
+                 "traffic")  # fmt: skip
 
     def __init__(
         self,
@@ -347,6 +349,9 @@ class ItemReceiver:
         self._path = path
         self._window = ReceiveWindow(window_bytes)
         self._budget = budget
+        self._memory: Budget | WindowGrowth = budget  # counts the large batches
+        self._growth: WindowGrowth | None = None
+        self._read_cost = 0  # the total of the batches that have been read
         self._grant = grant
         self._abandon = abandon
         # Each entry is (batch, its flow control cost, the bytes that it holds of the memory budget).
@@ -358,6 +363,11 @@ class ItemReceiver:
         self._ended = False
         self._error: BaseException | None = None
         self._waiters = Notifier()
+
+    def allow_growth(self, growth: WindowGrowth | None) -> None:
+        """Let the window grow, unless `growth` is None. Call this before any items arrive."""
+        if growth is not None:
+            self._memory = self._growth = growth
 
     def take(self, body: bytes | memoryview, count: int, *, kept: bool) -> RpcError | None:
         """Buffer an incoming batch of stream items. Return an error if the batch is rejected, and None otherwise.
@@ -378,7 +388,7 @@ class ItemReceiver:
         if self._ended:
             return None
         held = size if size >= HELD_BYTES else 0
-        if not kept or (held and not self._budget.take(held)):
+        if not kept or (held and not self._memory.take(held)):
             used, limit = self._budget.used, self._budget.limit
             message = (
                 f"{self._path}: not enough memory for a stream item ({used:,} of {limit:,} bytes in use); "
@@ -390,16 +400,16 @@ class ItemReceiver:
             try:
                 batch = self._plan.decode(body)
             except Exception as error:
-                self._budget.give(held)
+                self._memory.give(held)
                 if fitting := fitting_items(self._plan, body):
                     self._batches.append((fitting, cost, 0))
                 return self._invalid_item_error(error, body)
         length = _length_of(body) if batch is body else len(batch)
         if length != count:
-            self._budget.give(held)
+            self._memory.give(held)
             raise ProtocolError(f"{self._path}: expected {count:,} items in the batch, got {length:,}")
         if not count:  # only announces the start of the stream
-            self._budget.give(held)
+            self._memory.give(held)
             self._unreturned_cost += cost
             if self.start is not None:
                 self.start.set()
@@ -420,6 +430,7 @@ class ItemReceiver:
 
     def end_with(self, call: asyncio.Future[Any]) -> None:
         """End the stream when its call completes, with the call's error if it failed. Use this as a done callback."""
+        self._stop_growth()  # the consumer may never read the rest
         self.end(None if call.cancelled() else call.exception())
 
     def drop(self) -> None:
@@ -441,6 +452,7 @@ class ItemReceiver:
             # Repeat this after each wait, because an empty batch or a second consumer may have added to the cost.
             cost, self._unreturned_cost = self._unreturned_cost, 0
             if cost:
+                self._read_cost += cost
                 granted = self._window.consume(cost)
                 if granted and not self._ended:
                     self._grant(granted)
@@ -448,9 +460,11 @@ class ItemReceiver:
                 break
             if self._ended:
                 return None
+            if self._growth is not None and (gain := self._growth.on_idle(self._read_cost)):
+                self._grant(self._window.grow(gain))
             await self._waiters.next_change()
         batch, self._unreturned_cost, held = self._batches.popleft()
-        self._budget.give(held)
+        self._memory.give(held)
         return self._decoded(batch) if isinstance(batch, bytes | memoryview) else batch
 
     def raise_end(self) -> NoReturn:
@@ -497,9 +511,14 @@ class ItemReceiver:
         message = f"{self._path}: an item does not fit the stream's declared type: {problem}"
         return RpcError(Code.INVALID_ARGUMENT, message)
 
+    def _stop_growth(self) -> None:
+        if self._growth is not None:
+            self._growth.stop()
+
     def _discard(self) -> None:
+        self._stop_growth()
         for _, _, held in self._batches:
-            self._budget.give(held)
+            self._memory.give(held)
         self._batches.clear()
 
 

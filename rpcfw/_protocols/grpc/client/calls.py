@@ -24,6 +24,7 @@ from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.items import Batch, stream_start
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.tree import node_of
+from rpcfw._core.window_growth import WindowGrowth
 from rpcfw._protocols.calls.attempts import Unsent, source_error
 from rpcfw._protocols.dispatcher.lost_calls import log_lost_call
 from rpcfw._protocols.grpc.client.headers import reply_metadata
@@ -36,6 +37,8 @@ from rpcfw._protocols.protobuf.method import ProtoMethod
 from rpcfw.errors import Code, Origin, RpcError
 
 _BATCH_ITEMS: Final = 256
+_REPLY_MARGIN_BYTES: Final = 64 * 1024
+"""A method's next reply may be a little larger than its last one."""
 _CODE_OF_STATUS: Final = {
     "400": Code.INTERNAL,
     "401": Code.UNAUTHENTICATED,
@@ -57,6 +60,7 @@ class CallOwner(Protocol):
     Attributes:
         usual_head: The last valid response headers, their decoded form, and an unused reader for such a response.
         usual_trailers: The last trailers of a successful call. Like the headers, they usually repeat.
+        large_replies: The size of each method's last reply, if its window had to grow.
     """
 
     peer: str
@@ -65,6 +69,7 @@ class CallOwner(Protocol):
     usual_head: tuple[RawHeaders, Mapping[str, str], MessageReader] | None
     usual_trailers: RawHeaders
     decoder: HeaderDecoder
+    large_replies: dict[str, int]
 
     @property
     def session(self) -> ClientSession:
@@ -91,6 +96,7 @@ class ClientCall:
     _headers: Mapping[str, str]
     _pairs: tuple[tuple[str, str], ...] = ()  # all headers and trailers so far, including repeated names
     _held = 0  # the bytes that this call has taken from the client's memory budget
+    _growth: WindowGrowth | None = None  # if it exists, `_held` is taken through it
     _owns_reader = False  # see `_own_reader`
 
     def __init__(self, owner: CallOwner, call: Call, codec: ProtoMethod, future: asyncio.Future[Any]) -> None:
@@ -163,11 +169,41 @@ class ClientCall:
                 self._message = message
             if self._reader.pending:
                 self._hold(self._reader.pending)
+                if self.owner.session.may_grow:
+                    self._grow_window(self._reader.pending)
         except RpcError as error:
             self.fail(self._response_error(error))
         else:
             if is_last:
                 self._on_missing_trailers()
+
+    def expect_large_reply(self, size: int) -> None:
+        """Widen the window before a reply of about `size` bytes begins, which saves round trips."""
+        session = self.owner.session
+        self._growth = session.window_growth(self.owner.budget)
+        session.flush()  # a stream has no window until its headers have been written
+        if not session.write_paused and self._growth.grow_to(min(size, session.wide_window_bytes)):
+            session.set_window(self.stream, self._growth.size)
+
+    def _grow_window(self, read_bytes: int) -> None:
+        """Enlarge the window. Call this if the server is distant, and all data that has arrived has been read."""
+        growth = self._start_growth()
+        if growth is not None and growth.on_idle(read_bytes):
+            self.owner.session.set_window(self.stream, growth.size)
+
+    def _start_growth(self) -> WindowGrowth | None:
+        """Return the growth of the window, or None if the server is near, or was when memory was first reserved."""
+        if self._growth is None and self.owner.session.may_grow and not self._held:
+            self._growth = self.owner.session.window_growth(self.owner.budget)
+        return self._growth
+
+    def _remember_reply(self, size: int, growth: WindowGrowth) -> None:
+        """Note whether the next reply of this method should begin with a wide window."""
+        initial_bytes = self.owner.session.limits.window_bytes
+        if min(size, growth.size) > initial_bytes:
+            self.owner.large_replies[self.codec.path] = size + _REPLY_MARGIN_BYTES
+        else:
+            self.owner.large_replies.pop(self.codec.path, None)
 
     def _own_reader(self) -> MessageReader:
         """Replace the unused reader that calls share by a copy, if that has not happened yet, and return it."""
@@ -212,8 +248,10 @@ class ClientCall:
 
     def _end(self, *, reset: bool) -> None:
         if self._held:
-            self.owner.budget.give(self._held)
+            (self._growth or self.owner.budget).give(self._held)
             self._held = 0
+        if self._growth is not None:
+            self._growth.stop()
         if (sender := self.sender) is not None:
             reset = True  # the client stream may still be open
             if not sender.cancelling() and sender is not asyncio.current_task():
@@ -238,6 +276,8 @@ class ClientCall:
         message, self._message = self._message, None
         if message is None or (self._reader is not None and self._reader.pending):
             raise RpcError(Code.INTERNAL, "the server did not send a complete message")
+        if self._growth is not None:
+            self._remember_reply(len(message), self._growth)
         if self.call.traffic is not None:
             self.call.traffic.reply(self.owner.peer, len(message))
         return self._decode(message)
@@ -252,7 +292,8 @@ class ClientCall:
     def _hold(self, size: int) -> None:
         """Count an incomplete message toward the memory budget, if it is large. Raises RpcError."""
         if size >= LARGE_BYTES and size > self._held:
-            if not self.owner.budget.take(size - self._held):
+            memory = self._start_growth() or self.owner.budget
+            if not memory.take(size - self._held):
                 raise RpcError(
                     Code.RESOURCE_EXHAUSTED, "not enough memory for the reply; increase max_memory_bytes"
                 )
@@ -345,6 +386,7 @@ class StreamingCall(ClientCall):
     def __init__(self, owner: CallOwner, call: Call, codec: ProtoMethod, future: asyncio.Future[Any]) -> None:
         super().__init__(owner, call, codec, future)
         self._chunks: deque[bytes] = deque()
+        self._read_bytes = 0
         self._messages: Iterator[bytes] = iter(())
         self._changed = changed = Notifier()
         self._error: Exception | None = None
@@ -385,6 +427,7 @@ class StreamingCall(ClientCall):
                 data = b"".join(self._chunks)
                 self._chunks.clear()
                 self.owner.session.consume(self.stream, len(data))
+                self._read_bytes += len(data)
                 self._messages = self._own_reader().feed(data)
             elif self.future.done():
                 await self.wait_for_sender()
@@ -393,6 +436,8 @@ class StreamingCall(ClientCall):
                     if self._error is None and self._reader is not None and self._reader.pending:
                         self._error = self._protocol_error("the stream ended in the middle of a message")
             else:
+                if self.owner.session.may_grow:
+                    self._grow_window(self._read_bytes)
                 await self._changed.next_change()
         error, self._error = self._error, None
         try:

@@ -27,9 +27,11 @@ from ngh2 import (
     WindowUpdated,
 )
 
-from rpcfw._core.budget import LARGE_BYTES, keep_freed_memory
-from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.budget import LARGE_BYTES, Budget, keep_freed_memory
+from rpcfw._core.limits import ConnectionLimits, has_growing_windows
 from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._core.window_growth import MIN_ROUND_TRIP_S, WindowGrowth
+from rpcfw._protocols.grpc.http2.turns import TURN_BYTES, Turns
 from rpcfw.transport import Link, broken
 
 RawHeaders = Sequence[tuple[bytes, bytes]]
@@ -67,7 +69,13 @@ _STRAY_FRAME_RATE: Final = (200_000, 20_000)
 If a call is cancelled while its response is in transit, several frames arrive for a stream that has closed.
 """
 _CONTROL_EVENTS: Final = frozenset(
-    [ngh2.SettingsReceived, ngh2.PingAcknowledged, ngh2.GoAwayReceived, ngh2.ConnectionClosed]
+    [
+        ngh2.SettingsReceived,
+        ngh2.SettingsAcknowledged,
+        ngh2.PingAcknowledged,
+        ngh2.GoAwayReceived,
+        ngh2.ConnectionClosed,
+    ]
 )
 
 
@@ -108,6 +116,8 @@ class Http2Link(asyncio.BufferedProtocol):
         reason: Why the connection closed.
         write_paused: Whether the transport's write buffer is full.
         allows_pings: Whether the peer has sent the setting `ALLOWS_PINGS`.
+        may_grow: Whether the peer is distant, and the windows of streams may therefore grow.
+        grown_bytes: The total growth of those windows.
     """
 
     def __init__(self, limits: ConnectionLimits, buffer: memoryview, *, is_client: bool) -> None:
@@ -153,6 +163,11 @@ class Http2Link(asyncio.BufferedProtocol):
         self._buffer = buffer
         self._step_bytes = _UNLIMITED if is_client else _STEP_BYTES
         self._blocked: dict[int, Notifier] = {}
+        self._turns = Turns(self._engine)
+        self._waiting = self._turns.waiting
+        self.may_grow = False
+        self.grown_bytes = 0
+        self._connected_at = self._round_trip_s = 0.0
         self._responses: list[tuple[int, RawHeaders, bytes, RawHeaders]] = []
         self._consumed: list[tuple[int, int]] = []
 
@@ -180,11 +195,16 @@ class Http2Link(asyncio.BufferedProtocol):
 
     # Sending
 
-    def request(self, headers: RawHeaders, data: bytes, is_last: bool) -> int:
-        """Open a stream and return its ID, or 0 if the connection does not accept new streams."""
+    def request(self, headers: RawHeaders, data: bytes, is_last: bool, keeps_order: bool = False) -> int:
+        """Open a stream and return its ID, or 0 if the connection does not accept new streams.
+
+        Later requests can overtake a large one, unless `keeps_order` is true.
+        """
         try:
             stream = self._engine.send_request(headers)
-            if data or is_last:
+            if len(data) > TURN_BYTES and not keeps_order:
+                self._turns.add(stream, data, () if is_last else None)
+            elif data or is_last:
                 self._engine.send_data(stream, data, end_stream=is_last)
         except NGH2Error:
             return 0
@@ -201,10 +221,15 @@ class Http2Link(asyncio.BufferedProtocol):
         try:
             if headers is not None:
                 engine.send_response(stream, headers, end_stream=is_last and not data)
-            if data or (is_last and headers is None):
-                engine.send_data(stream, data, end_stream=is_last)
-            if trailers:
-                engine.send_trailers(stream, trailers)
+            is_link_busy = self.write_paused or self._waiting
+            is_streamed = data and trailers is None
+            if len(data) > TURN_BYTES or (is_link_busy and (is_streamed or stream in self._waiting)):
+                self._turns.add(stream, data, trailers)
+            else:
+                if data or (is_last and headers is None):
+                    engine.send_data(stream, data, end_stream=is_last)
+                if trailers:
+                    engine.send_trailers(stream, trailers)
         except NGH2Error:
             return
         if not self._is_scheduled:
@@ -212,6 +237,9 @@ class Http2Link(asyncio.BufferedProtocol):
 
     def send_unary(self, stream: int, headers: RawHeaders, data: bytes, trailers: RawHeaders) -> None:
         """Send a whole response. The headers, data and trailers must not be empty."""
+        if len(data) > TURN_BYTES:
+            self.send(stream, headers, data, trailers)
+            return
         self._responses.append((stream, headers, data, trailers))
         if not self._is_scheduled:
             self.schedule()
@@ -223,6 +251,7 @@ class Http2Link(asyncio.BufferedProtocol):
     def reset(self, stream: int, code: ResetCode) -> None:
         """Close a stream immediately, and discard its unsent data."""
         self._may_leak = True
+        self._waiting.pop(stream, None)
         self._control(self._engine.reset_stream, stream, int(code))
 
     def consume(self, stream: int, size: int) -> None:
@@ -231,10 +260,22 @@ class Http2Link(asyncio.BufferedProtocol):
         if not self._is_scheduled:
             self.schedule()
 
-    def widen_window(self, stream: int) -> None:
-        """Let the peer send a large message in fewer round trips. Use it only if the data is consumed as it arrives."""
-        size = min(_WIDE_WINDOW_FACTOR * self._stream_window, _MAX_WINDOW)
+    @property
+    def wide_window_bytes(self) -> int:
+        """The window that lets the peer send a large message in fewer round trips."""
+        return min(_WIDE_WINDOW_FACTOR * self._stream_window, _MAX_WINDOW)
+
+    def set_window(self, stream: int, size: int) -> None:
+        """Enlarge the flow control window of a stream."""
         self._control(lambda: self._engine.set_local_window_size(size, stream_id=stream))
+
+    def window_growth(self, budget: Budget) -> WindowGrowth:
+        """Return the growth of a stream's window. Only call this if `may_grow` is true."""
+        return WindowGrowth(self, budget, self._stream_window)
+
+    def round_trip_s(self) -> float:
+        """Return how long the peer took to acknowledge the settings, or 0 if it has not done so yet."""
+        return self._round_trip_s
 
     def send_ping(self, data: bytes = bytes(8)) -> None:
         """Send a ping with 8 bytes of data."""
@@ -248,7 +289,12 @@ class Http2Link(asyncio.BufferedProtocol):
         """Return the number of bytes of a stream that have not been written to the transport."""
         if self._responses:
             self._submit_responses()
-        return 0 if self.closed or stream not in self.streams else self._engine.queued_body_size(stream)
+        if self.closed or stream not in self.streams:
+            return 0
+        size = self._engine.queued_body_size(stream)
+        if self._waiting:
+            size += self._turns.size_of(stream)
+        return size
 
     async def drain(self, stream: int) -> None:
         """Wait until a stream has less than `QUEUED_BYTES` of unsent data."""
@@ -270,12 +316,15 @@ class Http2Link(asyncio.BufferedProtocol):
             self._submit_responses()
         try:
             while not (self.closed or self.write_paused or self.link.is_closing()):
-                data = self._engine.data_to_send(_WRITE_BYTES)
+                turn_bytes = self._turns.submit_next() if self._waiting else 0
+                # Leave room beside the turn, so that neither it nor the other calls can starve.
+                data = self._engine.data_to_send(_WRITE_BYTES + turn_bytes)
                 if data:
                     self.link.write(data)
                 if len(data) >= LARGE_BYTES:
                     keep_freed_memory()
-                if len(data) < _WRITE_BYTES:
+                may_have_next_turn = self._waiting and (data or turn_bytes)
+                if len(data) < _WRITE_BYTES and not may_have_next_turn:
                     break
         except NGH2Error as error:
             self.abort(f"HTTP/2 error: {error}")
@@ -340,6 +389,7 @@ class Http2Link(asyncio.BufferedProtocol):
             self.reason = reason
             self.on_lost()
             self.streams.clear()
+            self._waiting.clear()
             while self._blocked:
                 self._blocked.popitem()[1].notify()
 
@@ -347,6 +397,7 @@ class Http2Link(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: Any) -> None:
         self.link = transport
+        self._connected_at = self.loop.time()
         transport.set_write_buffer_limits(high=_WRITE_BYTES)
         self.schedule()
 
@@ -407,6 +458,8 @@ class Http2Link(asyncio.BufferedProtocol):
                 else:
                     self.consume(event.stream_id, len(event.data))
             elif kind is StreamClosed:
+                if self._waiting:
+                    self._waiting.pop(event.stream_id, None)
                 if (stream := streams.pop(event.stream_id, None)) is not None:
                     stream.on_closed(event.error_code)
             elif kind is ResponseReceived or kind is TrailersReceived:
@@ -428,6 +481,9 @@ class Http2Link(asyncio.BufferedProtocol):
                 settings.get(ngh2.Setting.MAX_CONCURRENT_STREAMS, _UNLIMITED),
                 settings.get(ngh2.Setting.MAX_HEADER_LIST_SIZE, _UNLIMITED),
             )
+        elif isinstance(event, ngh2.SettingsAcknowledged):
+            self._round_trip_s = self.read_at - self._connected_at
+            self.may_grow = self._round_trip_s >= MIN_ROUND_TRIP_S and has_growing_windows(self.limits)
         elif isinstance(event, ngh2.PingAcknowledged):
             self.on_ping_ack(event.opaque_data)
         elif isinstance(event, ngh2.GoAwayReceived):

@@ -14,6 +14,7 @@ from typing import Any, Final
 from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.failures.public import with_advice
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.window_growth import WindowGrowth
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.grpc.http2.link import Http2Link, RawHeaders, ResetCode
 from rpcfw._protocols.http.calls import ExchangeContext, HttpCall
@@ -117,6 +118,7 @@ class Http2Exchange(Exchange):
                  "started")  # fmt: skip
 
     is_streaming = _has_sent_continue = False
+    _growth: WindowGrowth | None = None
     _withheld: int  # the bytes that have not been acknowledged, because the body is paused
     _arrived_at_check = 0  # when `check_timeouts` last extended `_read_by`
     _unsent_bytes = 0  # at the last check that found any
@@ -222,7 +224,7 @@ class Http2Exchange(Exchange):
 
     def expect_large_body(self) -> None:
         """Receive the rest of the request faster. The listener must not pause it."""
-        self._connection.widen_window(self._stream)
+        self._connection.set_window(self._stream, self._connection.wide_window_bytes)
 
     def pause_body(self) -> None:
         # From now on, `on_data` does not acknowledge data, so the client stops once its flow control window is used
@@ -237,6 +239,14 @@ class Http2Exchange(Exchange):
         withheld, self._withheld = self._withheld, 0
         if withheld > 0:
             self._connection.consume(self._stream, withheld)
+
+    def request_more_body(self) -> None:
+        self.resume_body()
+        connection = self._connection
+        if connection.may_grow and not self.finished:
+            self._growth = self._growth or connection.window_growth(connection.dispatcher.budget)
+            if self._growth.on_idle(self._arrived):
+                connection.set_window(self._stream, self._growth.size)
 
     def on_headers(self, headers: RawHeaders, is_last: bool) -> None:
         self.on_data(b"", is_last)  # request trailers are ignored
@@ -282,6 +292,8 @@ class Http2Exchange(Exchange):
             self.headers_held = 0
         if self._withheld > 0:
             self.resume_body()
+        if self._growth is not None:
+            self._growth.stop()
         listener, self.listener, self.finished = self.listener, None, True
         if listener is not None:
             listener.on_disconnect()
@@ -371,10 +383,12 @@ class Http2Connection(Http2Link):
         super().connection_lost(exc)
         self.settings.connections.discard(self)
 
-    def pause_writing(self) -> None:
-        super().pause_writing()
-        if not self.link.is_closing():
-            self.link.pause_reading()  # otherwise a client that never reads could queue responses without limit
+    def buffer_updated(self, nbytes: int) -> None:
+        Http2Link.buffer_updated(self, nbytes)
+        # A client that never reads must not queue responses without limit. Pausing in `pause_writing` would prevent
+        # all reads during a download, which fills the write buffer again as soon as it has room.
+        if self.write_paused and not self.link.is_closing():
+            self.link.pause_reading()
 
     def resume_writing(self) -> None:
         super().resume_writing()

@@ -49,6 +49,7 @@ class ClientConnection(ClientRequests):
         super().__init__(peer, session, on_closed, max_waiting)
         self._opened: asyncio.Future[None] = self._loop.create_future()
         self._closing: Closing | None = None
+        self._greeted_at = 0.0
         session.on_references_unused = self._ended
         session.delay_closing = self._delay_closing
         session.has_calls = lambda: bool(self._pending)
@@ -90,6 +91,7 @@ class ClientConnection(ClientRequests):
         greeting = Hello(self.session.settings, compression=self.session.allows_compression).pack()
         if self.greets_with_ping:
             greeting += frame(PING, 0, 0, 0, 0)
+        self._greeted_at = self._loop.time()
         self.session.link.write(greeting)
 
     def _lost(self, reason: str, error: BaseException | None) -> None:
@@ -155,6 +157,7 @@ class ClientConnection(ClientRequests):
         if self.hello is not None:
             raise ProtocolError("received a second HELLO")
         self.hello = Hello.unpack(body)
+        self.session.note_round_trip(self._greeted_at)
         self.session.writer.limits = self.hello.settings
         # `begin` inlines `FrameWriter.send_small`, which requires a body smaller than `COPIED_BYTES`.
         self._small_bytes = min(COPIED_BYTES - 1, self.hello.settings.max_message_bytes)

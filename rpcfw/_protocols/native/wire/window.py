@@ -53,6 +53,13 @@ class ReceiveWindow:
             )
         self.credit -= cost
 
+    def grow(self, gain: int) -> int:
+        """Enlarge the window, and return the credit to send back to the sender now."""
+        self.size += gain
+        granted, self.consumed = self.consumed + gain, 0
+        self.credit += granted
+        return granted
+
     def consume(self, cost: int) -> int:
         """Record that the application has read a batch of items.
 

@@ -1,0 +1,88 @@
+"""Lets the transfers of an HTTP/2 connection take turns.
+
+ngh2 always sends the data of the oldest stream first, so on a full link, a newer call would never be answered. Large
+messages, and streamed data on a busy link, therefore wait here, and are passed to ngh2 one turn at a time.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Sequence
+from typing import Final
+
+import ngh2
+
+_Trailers = Sequence[tuple[bytes, bytes]]
+
+TURN_BYTES: Final = 256 * 1024
+
+
+@dataclasses.dataclass(slots=True)
+class _Transfer:
+    """The data of a stream that ngh2 does not have yet, its total size, and the trailers that follow it."""
+
+    parts: deque[bytes | memoryview] = dataclasses.field(default_factory=deque)
+    size: int = 0
+    trailers: _Trailers | None = None
+
+
+class Turns:
+    """The data that waits for its turn.
+
+    Attributes:
+        waiting: The data of each stream, in the order of the turns. Remove a stream to discard its data.
+    """
+
+    __slots__ = ("_engine", "waiting")
+
+    def __init__(self, engine: ngh2.Connection) -> None:
+        self._engine = engine
+        self.waiting: dict[int, _Transfer] = {}
+
+    def add(self, stream: int, data: bytes, trailers: _Trailers | None) -> None:
+        """Queue data behind the stream's earlier data. The stream ends unless `trailers` is None."""
+        transfer = self.waiting.setdefault(stream, _Transfer())
+        if len(data) > TURN_BYTES:
+            view = memoryview(data)
+            transfer.parts += (view[start : start + TURN_BYTES] for start in range(0, len(data), TURN_BYTES))
+        elif data:
+            transfer.parts.append(data)
+        transfer.size += len(data)
+        transfer.trailers = trailers
+
+    def size_of(self, stream: int) -> int:
+        """Return the number of bytes of a stream that wait for a turn."""
+        transfer = self.waiting.get(stream)
+        return 0 if transfer is None else transfer.size
+
+    def submit_next(self) -> int:
+        """Pass ngh2 about `TURN_BYTES` from the streams whose turn it is, and return the exact size."""
+        size = 0
+        for stream in [*self.waiting]:
+            try:
+                # Skip a stream whose last turn has not been sent, for example because its window is used up.
+                if not self._engine.queued_body_size(stream):
+                    size += self._submit(stream, TURN_BYTES - size)
+            except ngh2.NGH2Error:  # the stream has closed
+                self.waiting.pop(stream, None)
+            if size >= TURN_BYTES:
+                break
+        return size
+
+    def _submit(self, stream: int, wanted: int) -> int:
+        """Pass ngh2 about `wanted` bytes of a stream, and return the exact size. The stream's next turn comes last."""
+        transfer = self.waiting.pop(stream)
+        size = 0
+        while transfer.parts and size < wanted:
+            part = transfer.parts.popleft()
+            size += len(part)
+            self._engine.send_data(stream, part)
+        transfer.size -= size
+        if transfer.parts:
+            self.waiting[stream] = transfer
+        elif transfer.trailers:
+            self._engine.send_trailers(stream, transfer.trailers)
+        elif transfer.trailers is not None:
+            self._engine.end_stream(stream)
+        return size
