@@ -280,7 +280,8 @@ class Member:
             if backup_digest:
                 self._identity.propose(backup_digest)
             self._admission = Admission(node, self._identity, self._secret)
-            peers = Peers(self._connect, self._deliver, self._admission)
+            election_ticks = self._options.protocol.election_ticks
+            peers = Peers(self._connect, self._deliver, self._admission, election_ticks=election_ticks)
             stack.push_async_callback(peers.close)
             driver = Driver(node, journal, self._machine, self._send, self._on_applied, self._options)
             self._stale_reads = StaleReads(driver)

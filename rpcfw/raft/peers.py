@@ -1,7 +1,8 @@
 """Sends Raft messages to other members as RPC calls, with one client per member.
 
 Raft tolerates lost messages, so calls are not retried. The connection options are tuned to reconnect quickly to a
-restarted member, and to time out quickly if a member is unreachable.
+restarted member, and to time out quickly if a member is unreachable. The timeouts suit a LAN, and grow with
+the election timeout.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Any
 
 import rpcfw
 from rpcfw._core.text.logs import get_logger
+from rpcfw.raft._timeouts import scale_for, scaled_options
 from rpcfw.raft.admission import METADATA_KEY, Admission
 from rpcfw.raft.contract import Peer, PeerReply
 from rpcfw.raft.core import AppendEntries, Heartbeat, InstallSnapshot, Message, RequestVote, TimeoutNow
@@ -20,7 +22,7 @@ from rpcfw.raft.core import AppendEntries, Heartbeat, InstallSnapshot, Message, 
 logger = get_logger("rpcfw_raft")
 
 CALL_S = 1.0
-"""The timeout for calls to other members, in seconds. Heartbeats make up for any replies that time out."""
+"""The minimum timeout for calls to other members, in seconds. Heartbeats make up for any replies that time out."""
 OPTIONS = rpcfw.ConnectionOptions(
     attempt_s=0.3,  # a powered-off host never refuses the connection
     first_backoff_s=0.05,  # reconnect quickly to a restarted member
@@ -29,6 +31,8 @@ OPTIONS = rpcfw.ConnectionOptions(
     keepalive_timeout_s=0.5,
     idle_s=10.0,  # followers only call each other during elections
 )
+_BASE_TICKS = 15
+"""The election timeout up to which `CALL_S` and `OPTIONS` apply unchanged."""
 _MAX_CALLS = 128
 """The maximum number of concurrent calls to one member.
 
@@ -54,6 +58,7 @@ class Peers:
         connect: creates a client, like `rpcfw.connect`.
         deliver: called with each reply.
         admission: identifies this member in each call, and checks the replies. If it is None, calls are anonymous.
+        election_ticks: the member's election timeout. Values above the default lengthen the timeouts in proportion.
     """
 
     def __init__(
@@ -61,7 +66,12 @@ class Peers:
         connect: Callable[..., rpcfw.Client],
         deliver: Callable[[PeerReply], None],
         admission: Admission | None = None,
+        *,
+        election_ticks: int = _BASE_TICKS,
     ) -> None:
+        scale = scale_for(election_ticks, _BASE_TICKS)
+        self._call_s = CALL_S * scale
+        self._options = scaled_options(OPTIONS, scale)
         self._admission = admission
         self._connect = connect
         self._deliver = deliver
@@ -81,7 +91,7 @@ class Peers:
 
     def open(self, to: str) -> rpcfw.Client:
         """Create a client for a member."""
-        return self._connect(to, timeout_s=CALL_S, retry=None, options=OPTIONS)
+        return self._connect(to, timeout_s=self._call_s, retry=None, options=self._options)
 
     async def install_snapshot(
         self, to: str, message: InstallSnapshot, state: AsyncIterator[bytes]

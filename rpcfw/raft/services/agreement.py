@@ -21,7 +21,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.driver import TICK_S
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.ledger import MAX_RANGE, SIZE, Votes, conflict, matching
-from rpcfw.raft.services.roster import CALL_S, Roster
+from rpcfw.raft.services.roster import Roster
 from rpcfw.raft.services.state_machine import RecordChecksums, ServiceMachine, request_in
 
 logger = get_logger("rpcfw_raft")
@@ -272,7 +272,8 @@ class OutcomeAgreement:
         began = self._loop.time()
         self._partner = ""
         voters = sorted({*node.log.configuration.voters, *node.log.configuration.outgoing} - {node.id})
-        calls = {self._loop.create_task(self._ask(each, start, ours, CALL_S)): each for each in voters}
+        timeout_s = self._roster.call_s
+        calls = {self._loop.create_task(self._ask(each, start, ours, timeout_s)): each for each in voters}
         try:
             while calls:
                 await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)

@@ -22,6 +22,7 @@ import msgspec
 import rpcfw
 from rpcfw._core.interface.schema import described_method
 from rpcfw._core.text.logs import get_logger
+from rpcfw.raft._timeouts import scale_for, scaled_options
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.arguments import Command
 from rpcfw.raft.services.attributes import Origin
@@ -39,6 +40,11 @@ _OPTIONS = rpcfw.ConnectionOptions(
     idle_s=10,
 )
 CALL_S = 1.0
+_BASE_TICKS = 100
+"""The election timeout up to which `CALL_S` and `_OPTIONS` apply unchanged. Above it, they equal the election timeout.
+
+They grow later than the timeouts in `peers`, because a command that is forwarded to a dead leader waits for them.
+"""
 _SAVE_S, _TRANSFER_S = 30.0, 600.0
 
 
@@ -81,6 +87,7 @@ class Roster:
         profiles: the last known profile of each member.
         legacy: the members that run rpcfw 0.3, which have no profile.
         unreachable: the members that did not answer the last call.
+        call_s: the default timeout of `urgent` stubs, which is `CALL_S` scaled with the election timeout.
         urgent: returns a stub whose calls time out quickly, and which an overloaded member still serves.
         started_from: the time of the last command in the snapshot from which this member started.
         starts: the number of times that another member was seen starting.
@@ -99,6 +106,9 @@ class Roster:
         self.is_saving = False
         self.checks_rules = True
         self.is_revised = True
+        scale = scale_for(member._options.protocol.election_ticks, _BASE_TICKS)
+        self.call_s = CALL_S * scale
+        self._options = scaled_options(_OPTIONS, scale)
         self._member = member
         self._machine = machine
         self._connect = connect
@@ -125,18 +135,21 @@ class Roster:
     def stub(self, address: str) -> Any:
         """Return a stub for another member's `Replica`."""
         if address not in self._clients:
-            self._clients[address] = self._connect(address, retry=None, options=_OPTIONS)
+            self._clients[address] = self._connect(address, retry=None, options=self._options)
         return self._clients[address].stub(self._service)
 
     async def copy_state(self, address: str, index: int, stored: bool) -> AsyncGenerator[bytes, None]:
         """Stream a member's state over a connection that tolerates the pause in which the member saves it."""
-        options = dataclasses.replace(_OPTIONS, keepalive_timeout_s=_SAVE_S)
+        pause_s = max(_SAVE_S, self._options.keepalive_timeout_s)
+        options = dataclasses.replace(self._options, keepalive_timeout_s=pause_s)
         async with self._connect(address, retry=None, options=options) as client:
             peer: Any = rpcfw.with_options(client.stub(self._service), timeout_s=_TRANSFER_S)
             async for piece in peer.copy_state(self.token(address), index, stored):
                 yield piece
 
-    def _urgent(self, address: str, timeout_s: float = CALL_S) -> Any:
+    def _urgent(self, address: str, timeout_s: float | None = None) -> Any:
+        if timeout_s is None:
+            timeout_s = self.call_s
         return rpcfw.with_options(self.stub(address), timeout_s=timeout_s, metadata={":priority": "critical"})
 
     def token(self, address: str) -> str:
