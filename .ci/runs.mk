@@ -73,6 +73,8 @@ bench: bench-env ## compare rpcfw with other frameworks in 25 minutes (QUICK=1, 
 	@$(BENCH_ENV)/bin/python -m benchmarks --json $(RESULTS) $(PUBLISH) $(if $(TARGETS),--targets) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
 bench-everyday: env-bench ## server CPU time for lists of rows, a large request, startup and common features, against FastAPI and grpcio (QUICK=1; ARGS=--features or ARGS='--protocol json --kind orm --size 1000' selects rows)
 	@$(RUN) benchmarks.everyday $(if $(QUICK),--quick) $(ARGS)
+bench-distance: env-test ## the native protocol, gRPC and grpcio with round trips of 1, 20 and 100 ms (Linux, as root; ARGS=--help lists the options)
+	@$(RUN) benchmarks.distance $(ARGS)
 bench-consensus: env-test env-bench ## replicated writes per second with rpcfw.raft and with PySyncObj
 	@$(RUN) benchmarks.consensus $(ARGS)
 bench-sagas: env-test env-bench ## sagas per second on PostgreSQL with rpcfw and with DBOS (ARGS='--growth 100000' shows memory and table sizes)

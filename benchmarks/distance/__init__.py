@@ -1,0 +1,1 @@
+"""Compares rpcfw with grpcio on links with latency and limited bandwidth."""
