@@ -14,6 +14,8 @@ from rpcfw._core.budget import Budget
 
 MIN_ROUND_TRIP_S = 0.005
 """With a shorter round trip, windows keep their size."""
+MIN_READ_BYTES = 128 * 1024
+"""Half of the default window. A stream needs no `WindowGrowth` until it has read this much, so short ones save it."""
 _MAX_STREAM_BYTES = 8 * 1024 * 1024
 _MAX_CONNECTION_BYTES = 32 * 1024 * 1024
 """The total growth of a connection's windows."""
@@ -61,7 +63,7 @@ class WindowGrowth:
         self._grown_bytes = 0
         self._held_bytes = 0
         # The rate is measured in periods of one window. The first begins when the sender gets its first credit.
-        self._due_bytes: float = size // 2
+        self._due_bytes: float = MIN_READ_BYTES
         self._read_bytes = 0
         self._read_at = -math.inf
         self._period_s = math.inf

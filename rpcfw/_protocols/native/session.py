@@ -491,7 +491,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
     # Window growth
 
     def window_growth(self) -> WindowGrowth | None:
-        """Return the growth of a new stream's window, or None if it is fixed or the peer is known to be near."""
+        """Return the growth of a stream's window, or None if it is fixed or the peer is known to be near."""
         if self._round_trip_s < MIN_ROUND_TRIP_S or not has_growing_windows(self.settings):
             return None
         return WindowGrowth(self, self.budget, self.settings.window_bytes)

@@ -23,7 +23,7 @@ from rpcfw._core.items import Batch, EncodedItem, Items, StreamStart
 from rpcfw._core.observers.observation import exact_clock
 from rpcfw._core.references import UNSENDABLE_REFERENCE, TooManyReferences
 from rpcfw._core.runtime.notifier import Notifier
-from rpcfw._core.window_growth import WindowGrowth
+from rpcfw._core.window_growth import MIN_READ_BYTES, WindowGrowth
 from rpcfw._protocols.native.batches import fitting_items, halves_of
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.wire.frames import ITEMS
@@ -325,6 +325,7 @@ class ItemReceiver:
 
     Attributes:
         arrived: the number of items received.
+        new_growth: returns the growth of the window, or None if the window must keep its size.
         traffic: records the received items if there are observers.
         start: on a client, set when the server announces the start of the stream.
     """
@@ -333,8 +334,8 @@ class ItemReceiver:
     # large batches count against the budget until they are consumed. This class is designed for a single consumer.
 
     __slots__ = ("_abandon", "_batches", "_budget", "_ended", "_error", "_grant", "_growth", "_memory", "_path",
-                 "_plan", "_read_cost", "_unreturned_cost", "_waiters", "_window", "arrived", "start",
-                 "traffic")  # fmt: skip
+                 "_plan", "_read_cost", "_unreturned_cost", "_waiters", "_window", "arrived", "new_growth",
+                 "start", "traffic")  # fmt: skip
 
     def __init__(
         self,
@@ -357,17 +358,13 @@ class ItemReceiver:
         # Each entry is (batch, its flow control cost, the bytes that it holds of the memory budget).
         self._batches: deque[tuple[Batch | bytes | memoryview, int, int]] = deque()
         self._unreturned_cost = 0  # the cost of the batch being read, which is not yet returned as credit
+        self.new_growth: Callable[[], WindowGrowth | None] | None = None
         self.arrived = 0
         self.start: StreamStart | None = None
         self.traffic: Traffic | None = None
         self._ended = False
         self._error: BaseException | None = None
         self._waiters = Notifier()
-
-    def allow_growth(self, growth: WindowGrowth | None) -> None:
-        """Let the window grow, unless `growth` is None. Call this before any items arrive."""
-        if growth is not None:
-            self._memory = self._growth = growth
 
     def take(self, body: bytes | memoryview, count: int, *, kept: bool) -> RpcError | None:
         """Buffer an incoming batch of stream items. Return an error if the batch is rejected, and None otherwise.
@@ -430,7 +427,8 @@ class ItemReceiver:
 
     def end_with(self, call: asyncio.Future[Any]) -> None:
         """End the stream when its call completes, with the call's error if it failed. Use this as a done callback."""
-        self._stop_growth()  # the consumer may never read the rest
+        if self._growth is not None:
+            self._growth.stop()  # the consumer may never read the rest
         self.end(None if call.cancelled() else call.exception())
 
     def drop(self) -> None:
@@ -460,12 +458,21 @@ class ItemReceiver:
                 break
             if self._ended:
                 return None
-            if self._growth is not None and (gain := self._growth.on_idle(self._read_cost)):
-                self._grant(self._window.grow(gain))
+            if self._read_cost >= MIN_READ_BYTES and self.new_growth is not None:
+                self._grow_window(self.new_growth)
             await self._waiters.next_change()
         batch, self._unreturned_cost, held = self._batches.popleft()
         self._memory.give(held)
         return self._decoded(batch) if isinstance(batch, bytes | memoryview) else batch
+
+    def _grow_window(self, new_growth: Callable[[], WindowGrowth | None]) -> None:
+        """Enlarge the window if the peer is distant. Call this when no batches are buffered."""
+        growth = self._growth = self._growth or new_growth()
+        if growth is None:
+            self.new_growth = None
+        elif gain := growth.on_idle(self._read_cost):
+            self._memory = growth
+            self._grant(self._window.grow(gain))
 
     def raise_end(self) -> NoReturn:
         """Raise the error that ended the stream.
@@ -511,12 +518,9 @@ class ItemReceiver:
         message = f"{self._path}: an item does not fit the stream's declared type: {problem}"
         return RpcError(Code.INVALID_ARGUMENT, message)
 
-    def _stop_growth(self) -> None:
+    def _discard(self) -> None:
         if self._growth is not None:
             self._growth.stop()
-
-    def _discard(self) -> None:
-        self._stop_growth()
         for _, _, held in self._batches:
             self._memory.give(held)
         self._batches.clear()

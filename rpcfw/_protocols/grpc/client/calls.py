@@ -24,7 +24,7 @@ from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.items import Batch, stream_start
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.tree import node_of
-from rpcfw._core.window_growth import WindowGrowth
+from rpcfw._core.window_growth import MIN_READ_BYTES, WindowGrowth
 from rpcfw._protocols.calls.attempts import Unsent, source_error
 from rpcfw._protocols.dispatcher.lost_calls import log_lost_call
 from rpcfw._protocols.grpc.client.headers import reply_metadata
@@ -169,7 +169,7 @@ class ClientCall:
                 self._message = message
             if self._reader.pending:
                 self._hold(self._reader.pending)
-                if self.owner.session.may_grow:
+                if self._reader.pending >= MIN_READ_BYTES and self.owner.session.may_grow:
                     self._grow_window(self._reader.pending)
         except RpcError as error:
             self.fail(self._response_error(error))
@@ -436,7 +436,7 @@ class StreamingCall(ClientCall):
                     if self._error is None and self._reader is not None and self._reader.pending:
                         self._error = self._protocol_error("the stream ended in the middle of a message")
             else:
-                if self.owner.session.may_grow:
+                if self._read_bytes >= MIN_READ_BYTES and self.owner.session.may_grow:
                     self._grow_window(self._read_bytes)
                 await self._changed.next_change()
         error, self._error = self._error, None

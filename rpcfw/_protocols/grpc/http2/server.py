@@ -14,7 +14,7 @@ from typing import Any, Final
 from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.failures.public import with_advice
 from rpcfw._core.text.logs import get_logger
-from rpcfw._core.window_growth import WindowGrowth
+from rpcfw._core.window_growth import MIN_READ_BYTES, WindowGrowth
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.grpc.http2.link import Http2Link, RawHeaders, ResetCode
 from rpcfw._protocols.http.calls import ExchangeContext, HttpCall
@@ -243,7 +243,7 @@ class Http2Exchange(Exchange):
     def request_more_body(self) -> None:
         self.resume_body()
         connection = self._connection
-        if connection.may_grow and not self.finished:
+        if self._arrived >= MIN_READ_BYTES and connection.may_grow and not self.finished:
             self._growth = self._growth or connection.window_growth(connection.dispatcher.budget)
             if self._growth.on_idle(self._arrived):
                 connection.set_window(self._stream, self._growth.size)

@@ -81,7 +81,7 @@ class ClientStreams:
                 lambda problem: self._abandon(stream, problem),
             )
             receiver.traffic, receiver.start = call.traffic, stream_start.get()
-            receiver.allow_growth(self._session.window_growth())
+            receiver.new_growth = self._session.window_growth
             future.add_done_callback(receiver.end_with)
         writer.send(REQUEST, flags, method, stream, extra, body)
         pump: _Pump | None = None
