@@ -162,6 +162,30 @@ def _called_with(*arguments: int, client: Callable[[], dict[str, Any]] = dict, *
     return Counted(lambda: _serving(orders.OrderBook()), calling)
 
 
+@rpcfw.service("bench.Feed")
+class _Feed:
+    """Streams of 20 items of 1 KB."""
+
+    async def download(self) -> AsyncIterator[bytes]:
+        for _ in range(20):
+            yield bytes(1000)
+
+    async def upload(self, items: AsyncIterator[bytes]) -> int:
+        return sum([len(item) async for item in items])
+
+
+def _stream(scheme: str) -> Counted:
+    """Return a download whose items the client uploads again."""
+
+    @contextlib.asynccontextmanager
+    async def calling(address: str) -> AsyncIterator[Calls]:
+        async with rpcfw.connect(f"{scheme}://{address}", timeout_s=600) as client:
+            feed = client.stub(_Feed)
+            yield [lambda: feed.upload(feed.download())] * IN_FLIGHT
+
+    return Counted(lambda: _serving(_Feed(), protocols=[_imported("rpcfw.grpc").Grpc()]), calling)
+
+
 @rpcfw.service("bench.Events")
 class _Events:
     """The same empty method, with and without a reply."""
@@ -373,6 +397,8 @@ CALLS = {
     "answered": _event("ask"),
     "oneway": _event("tell"),
     "oneway-udp": _event("tell", "udp"),
+    "stream": _stream("tcp"),
+    "grpc-stream": _stream("grpc"),
     "grpc": _grpc("Orders"),
     "grpc-pydantic": _grpc("ModelOrders"),
     "grpc-validator": _grpc("ValidatedOrders"),
