@@ -20,7 +20,10 @@ _MAX_STREAM_BYTES = 8 * 1024 * 1024
 _MAX_CONNECTION_BYTES = 32 * 1024 * 1024
 """The total growth of a connection's windows."""
 _ROUND_TRIPS = 4
-"""A window grows to the data of this many round trips. One that is too small may carry only half its size in each."""
+"""A window grows to the data of this many round trips, at the measured rate.
+
+That rate can be as low as half a window per round trip, because credit is only returned for half a window at a time.
+"""
 
 
 class WindowOwner(Protocol):
@@ -52,18 +55,19 @@ class WindowGrowth:
         size: The current size of the window.
     """
 
-    __slots__ = ("_budget", "_due_bytes", "_grown_bytes", "_held_bytes", "_max_round_trip_s", "_owner", "_period_s",
-                 "_read_at", "_read_bytes", "size")  # fmt: skip
+    __slots__ = ("_budget", "_due_bytes", "_grown_bytes", "_held_bytes", "_is_stopped", "_max_round_trip_s", "_owner",
+                 "_period_s", "_read_at", "_read_bytes", "size")  # fmt: skip
 
     def __init__(self, owner: WindowOwner, budget: Budget, size: int) -> None:
         self.size = size
         self._owner = owner
         self._budget = budget
-        # The stream uses the larger of these two from the budget.
+        # Large messages fill the grown window, so the stream reserves the larger of these two sizes, not their sum.
         self._grown_bytes = 0
         self._held_bytes = 0
+        self._is_stopped = False
         # The rate is measured in periods of one window. The first begins when the sender gets its first credit.
-        self._due_bytes: float = MIN_READ_BYTES
+        self._due_bytes = MIN_READ_BYTES
         self._read_bytes = 0
         self._read_at = -math.inf
         self._period_s = math.inf
@@ -92,8 +96,7 @@ class WindowGrowth:
         """Enlarge the window toward `size`, as far as the limits allow, and return the gain."""
         gain = min(size, _MAX_STREAM_BYTES) - self.size
         gain = min(gain, _MAX_CONNECTION_BYTES - self._owner.grown_bytes)
-        has_stopped = self._due_bytes == math.inf
-        if gain <= 0 or has_stopped:
+        if gain <= 0 or self._is_stopped:
             return 0
         if not self._budget.take_early(self._further_bytes(self._grown_bytes + gain)):
             return 0
@@ -104,10 +107,10 @@ class WindowGrowth:
 
     def stop(self) -> None:
         """Return the growth to the connection and the budget, because the stream has ended."""
-        grown_bytes, self._grown_bytes = self._grown_bytes, 0
-        self._budget.give(self._further_bytes(grown_bytes))
-        self._owner.grown_bytes -= grown_bytes
-        self._due_bytes = math.inf
+        self._budget.give(self._reserved_bytes - self._held_bytes)
+        self._owner.grown_bytes -= self._grown_bytes
+        self._grown_bytes = 0
+        self._is_stopped = True
 
     def take(self, size: int) -> bool:
         """Count a large message of the stream. Return False if the budget has no room for it."""
@@ -119,9 +122,14 @@ class WindowGrowth:
 
     def give(self, size: int) -> None:
         """Stop counting a large message."""
+        before = self._reserved_bytes
         self._held_bytes -= size
-        self._budget.give(self._further_bytes(self._held_bytes + size))
+        self._budget.give(before - self._reserved_bytes)
+
+    @property
+    def _reserved_bytes(self) -> int:
+        return max(self._grown_bytes, self._held_bytes)
 
     def _further_bytes(self, total: int) -> int:
-        """Return how much of `total` exceeds what the stream uses from the budget."""
-        return max(0, total - max(self._grown_bytes, self._held_bytes))
+        """Return how much of `total` exceeds the memory that the stream has reserved."""
+        return max(0, total - self._reserved_bytes)

@@ -8,6 +8,7 @@ import gc
 from collections.abc import AsyncIterator
 from unittest import mock
 
+import ngh2
 import pytest
 
 import rpcfw
@@ -17,6 +18,7 @@ from rpcfw.config import Options
 from rpcfw.grpc import Grpc
 from rpcfw.testing import Conditions, simulate
 from rpcfw.testing._network import tcp
+from tests.protocols.grpc.raw import Peer, codec_of, framed
 from tests.seed import seeded_rng
 
 KIB, MIB = 1024, 1024 * 1024
@@ -330,6 +332,36 @@ def test_a_grpc_call_passes_large_messages(method):
                 await link.stub.store(b"a")
 
     on_link("grpc", scenario, SLOW, ConnectionLimits(window_bytes=4 * MIB))
+
+
+@pytest.mark.parametrize("method", ["export", "store"])
+def test_large_grpc_messages_finish_one_after_another(method):
+    async def scenario(link):
+        argument = 2_000_000 if method == "export" else bytes(2_000_000)
+        calls = [link.duration_s(getattr(link.stub, method)(argument)) for _ in range(10)]
+        return await asyncio.gather(*calls)
+
+    durations_s = sorted(on_link("grpc", scenario, SLOW))
+    assert durations_s[4] < 0.75 * durations_s[9]
+
+
+@pytest.mark.parametrize("window_bytes", [64 * KIB, MIB])
+def test_a_grpc_call_is_answered_if_downloads_use_up_the_window_of_the_connection(window_bytes):
+    async def scenario(link):
+        peer = await Peer.open("tcp://far:7000", settings={ngh2.Setting.INITIAL_WINDOW_SIZE: 4 * MIB})
+        peer.engine.set_local_window_size(window_bytes)
+        download, store = codec_of(Shelf, "download"), codec_of(Shelf, "store")
+        request = framed(download.encode_request((100_000, 32 * KIB, False)))
+        downloads = [peer.start(download.path, request) for _ in range(8)]
+        peer.flush()
+        await asyncio.sleep(1)
+        async with asyncio.timeout(3 * ROUND_TRIP_S):
+            assert (await peer.response(peer.start(store.path, framed(b"")))).code == "OK"
+        await asyncio.sleep(1)
+        assert all(peer.streams[stream].body for stream in downloads)
+        peer.close()
+
+    on_link("grpc", scenario)
 
 
 @pytest.mark.parametrize("is_concurrent", [False, True])

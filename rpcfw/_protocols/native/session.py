@@ -504,8 +504,8 @@ class Session(Receiver, asyncio.BufferedProtocol):
         """Return the shortest known round trip. If there is none yet, start measuring it and return 0."""
         if self._round_trip_s != math.inf:
             return self._round_trip_s
-        # This is a server, to which the handshake shows nothing. The answer to a ping waits behind the upload, so the
-        # kernel's value is better. But if that is short, it may only be the distance to a proxy.
+        # Only a client can time the handshake. The answer to a server's ping waits behind the upload, so the kernel's
+        # value is better. But if that is short, it may only be the distance to a proxy.
         kernel_s = self._outflow.round_trip_s()
         if kernel_s >= MIN_ROUND_TRIP_S:
             self._round_trip_s = kernel_s

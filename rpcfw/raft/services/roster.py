@@ -41,7 +41,7 @@ _OPTIONS = rpcfw.ConnectionOptions(
 )
 CALL_S = 1.0
 _BASE_TICKS = 100
-"""The election timeout up to which `CALL_S` and `_OPTIONS` apply unchanged. Above it, they equal the election timeout.
+"""The election timeout up to which `CALL_S` and `_OPTIONS` apply unchanged. With ticks of 10 ms, it is one second.
 
 They grow later than the timeouts in `peers`, because a command that is forwarded to a dead leader waits for them.
 """

@@ -192,7 +192,8 @@ class ClientCall:
             self.owner.session.set_window(self.stream, growth.size)
 
     def _start_growth(self) -> WindowGrowth | None:
-        """Return the growth of the window, or None if the server is near, or was when memory was first reserved."""
+        """Return the growth of the window, or None if it keeps its size."""
+        # Memory that was taken directly from the budget cannot be returned through a growth.
         if self._growth is None and self.owner.session.may_grow and not self._held:
             self._growth = self.owner.session.window_growth(self.owner.budget)
         return self._growth

@@ -164,7 +164,7 @@ class Http2Link(asyncio.BufferedProtocol):
         self._step_bytes = _UNLIMITED if is_client else _STEP_BYTES
         self._blocked: dict[int, Notifier] = {}
         self._turns = Turns(self._engine)
-        self._waiting = self._turns.waiting
+        self._waiting = self._turns.waiting  # a shortcut, because every call checks whether it is empty
         self.may_grow = False
         self.grown_bytes = 0
         self._connected_at = self._round_trip_s = 0.0
@@ -221,9 +221,10 @@ class Http2Link(asyncio.BufferedProtocol):
         try:
             if headers is not None:
                 engine.send_response(stream, headers, end_stream=is_last and not data)
-            is_link_busy = self.write_paused or self._waiting
-            is_streamed = data and trailers is None
-            if len(data) > TURN_BYTES or (is_link_busy and (is_streamed or stream in self._waiting)):
+            needs_turn = len(data) > TURN_BYTES or stream in self._waiting
+            if data and trailers is None and not needs_turn:  # streamed data only waits on a busy link
+                needs_turn = self.write_paused or bool(self._waiting) or engine.remote_window_size < len(data)
+            if needs_turn:
                 self._turns.add(stream, data, trailers)
             else:
                 if data or (is_last and headers is None):
@@ -314,10 +315,12 @@ class Http2Link(asyncio.BufferedProtocol):
             self._submit_consumed()
         if self._responses:
             self._submit_responses()
+        is_first_write = True
         try:
             while not (self.closed or self.write_paused or self.link.is_closing()):
-                turn_bytes = self._turns.submit_next() if self._waiting else 0
-                # Leave room beside the turn, so that neither it nor the other calls can starve.
+                turn_bytes = self._submit_turn(is_first_write) if self._waiting else 0
+                is_first_write = False
+                # A write has room for the whole turn, and for `_WRITE_BYTES` of other calls.
                 data = self._engine.data_to_send(_WRITE_BYTES + turn_bytes)
                 if data:
                     self.link.write(data)
@@ -338,6 +341,13 @@ class Http2Link(asyncio.BufferedProtocol):
         """Write the headers of queued requests although the transport is full. ngh2 puts them ahead of all data."""
         if not (self.closed or self.link.is_closing()):
             self.link.write(self._engine.data_to_send(_WRITE_BYTES))
+
+    def _submit_turn(self, is_first_write: bool) -> int:
+        """Pass the next turn to ngh2, and return its size."""
+        window = self._engine.remote_window_size
+        if is_first_write:  # leave half of the connection's window to the calls that need no turn
+            window -= window // 2
+        return self._turns.submit_next(min(window, TURN_BYTES))
 
     def _submit_consumed(self) -> None:
         acknowledge = self._engine.acknowledge_received_data

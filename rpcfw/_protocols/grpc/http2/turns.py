@@ -2,6 +2,9 @@
 
 ngh2 always sends the data of the oldest stream first, so on a full link, a newer call would never be answered. Large
 messages, and streamed data on a busy link, therefore wait here, and are passed to ngh2 one turn at a time.
+
+Only open streams alternate. A large message keeps its place until it is complete, because messages that alternate would
+all finish last, and would all need the receiver's memory at the same time.
 """
 
 from __future__ import annotations
@@ -43,10 +46,7 @@ class Turns:
     def add(self, stream: int, data: bytes, trailers: _Trailers | None) -> None:
         """Queue data behind the stream's earlier data. The stream ends unless `trailers` is None."""
         transfer = self.waiting.setdefault(stream, _Transfer())
-        if len(data) > TURN_BYTES:
-            view = memoryview(data)
-            transfer.parts += (view[start : start + TURN_BYTES] for start in range(0, len(data), TURN_BYTES))
-        elif data:
+        if data:
             transfer.parts.append(data)
         transfer.size += len(data)
         transfer.trailers = trailers
@@ -56,33 +56,42 @@ class Turns:
         transfer = self.waiting.get(stream)
         return 0 if transfer is None else transfer.size
 
-    def submit_next(self) -> int:
-        """Pass ngh2 about `TURN_BYTES` from the streams whose turn it is, and return the exact size."""
+    def submit_next(self, max_bytes: int) -> int:
+        """Pass ngh2 up to `max_bytes` from the streams whose turn it is, and return the size."""
         size = 0
         for stream in [*self.waiting]:
+            if size >= max_bytes:
+                break
             try:
                 # Skip a stream whose last turn has not been sent, for example because its window is used up.
                 if not self._engine.queued_body_size(stream):
-                    size += self._submit(stream, TURN_BYTES - size)
+                    size += self._submit(stream, max_bytes - size)
             except ngh2.NGH2Error:  # the stream has closed
                 self.waiting.pop(stream, None)
-            if size >= TURN_BYTES:
-                break
         return size
 
-    def _submit(self, stream: int, wanted: int) -> int:
-        """Pass ngh2 about `wanted` bytes of a stream, and return the exact size. The stream's next turn comes last."""
-        transfer = self.waiting.pop(stream)
+    def _submit(self, stream: int, max_bytes: int) -> int:
+        """Pass ngh2 up to `max_bytes` of a stream, and return the size."""
+        transfer = self.waiting[stream]
         size = 0
-        while transfer.parts and size < wanted:
-            part = transfer.parts.popleft()
+        while transfer.parts and size < max_bytes:
+            part, room = transfer.parts.popleft(), max_bytes - size
+            if len(part) > room:
+                view = memoryview(part)
+                transfer.parts.appendleft(view[room:])
+                part = view[:room]
             size += len(part)
             self._engine.send_data(stream, part)
         transfer.size -= size
-        if transfer.parts:
-            self.waiting[stream] = transfer
-        elif transfer.trailers:
-            self._engine.send_trailers(stream, transfer.trailers)
-        elif transfer.trailers is not None:
-            self._engine.end_stream(stream)
+        if not transfer.parts:
+            del self.waiting[stream]
+            self._end(stream, transfer.trailers)
+        elif transfer.trailers is None:
+            self.waiting[stream] = self.waiting.pop(stream)  # its next turn comes last
         return size
+
+    def _end(self, stream: int, trailers: _Trailers | None) -> None:
+        if trailers:
+            self._engine.send_trailers(stream, trailers)
+        elif trailers is not None:
+            self._engine.end_stream(stream)
