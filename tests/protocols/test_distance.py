@@ -334,6 +334,13 @@ def test_a_grpc_call_passes_large_messages(method):
     on_link("grpc", scenario, SLOW, ConnectionLimits(window_bytes=4 * MIB))
 
 
+def test_turns_let_large_items_use_the_whole_of_a_fixed_window():
+    async def scenario(link):
+        return await link.duration_s(read_all(link.stub.download(20, 256 * KIB)))
+
+    assert on_link("grpc", scenario, connection=FIXED) < 24 * ROUND_TRIP_S
+
+
 @pytest.mark.parametrize("method", ["export", "store"])
 def test_large_grpc_messages_finish_one_after_another(method):
     async def scenario(link):

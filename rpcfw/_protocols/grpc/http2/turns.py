@@ -63,8 +63,9 @@ class Turns:
             if size >= max_bytes:
                 break
             try:
-                # Skip a stream whose last turn has not been sent, for example because its window is used up.
-                if not self._engine.queued_body_size(stream):
+                # Skip a stream that has a whole turn unsent, because its window is used up. Waiting until ngh2 has
+                # none of its data would cause short frames, after which the peer returns only half of its window.
+                if self._engine.queued_body_size(stream) < TURN_BYTES:
                     size += self._submit(stream, max_bytes - size)
             except ngh2.NGH2Error:  # the stream has closed
                 self.waiting.pop(stream, None)
