@@ -323,13 +323,15 @@ def test_a_grpc_call_is_answered_beside_transfers_that_fill_the_link(direction, 
 
 
 @pytest.mark.parametrize("method", ["export", "store"])
-def test_a_grpc_call_passes_large_messages(method):
+def test_a_grpc_call_and_a_short_stream_pass_large_messages(method):
     async def scenario(link):
         argument = 8 * MIB if method == "export" else bytes(8 * MIB)
         async with running(*(getattr(link.stub, method)(argument) for _ in range(4))):
             await asyncio.sleep(0.5)
             async with asyncio.timeout(1):
                 await link.stub.store(b"a")
+            async with asyncio.timeout(1):
+                await link.transfer("download" if method == "export" else "upload", read_all, 3, 10)
 
     on_link("grpc", scenario, SLOW, ConnectionLimits(window_bytes=4 * MIB))
 

@@ -29,6 +29,11 @@ class _Transfer:
     size: int = 0
     trailers: _Trailers | None = None
 
+    @property
+    def is_large_message(self) -> bool:
+        """Whether this is the rest of the stream, and needs more than one turn."""
+        return self.trailers is not None and self.size > TURN_BYTES
+
 
 class Turns:
     """The data that waits for its turn.
@@ -58,8 +63,14 @@ class Turns:
 
     def submit_next(self, max_bytes: int) -> int:
         """Pass ngh2 up to `max_bytes` from the streams whose turn it is, and return the size."""
+        # Large messages keep their place, so half of each turn goes to the other data first.
+        others = [stream for stream, transfer in self.waiting.items() if not transfer.is_large_message]
+        size = self._submit_from(others, max_bytes // 2)
+        return size + self._submit_from([*self.waiting], max_bytes - size)
+
+    def _submit_from(self, streams: list[int], max_bytes: int) -> int:
         size = 0
-        for stream in [*self.waiting]:
+        for stream in streams:
             if size >= max_bytes:
                 break
             try:
