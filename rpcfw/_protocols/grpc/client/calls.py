@@ -96,7 +96,6 @@ class ClientCall:
     _headers: Mapping[str, str]
     _pairs: tuple[tuple[str, str], ...] = ()  # all headers and trailers so far, including repeated names
     _held = 0  # the bytes that this call has taken from the client's memory budget
-    _growth: WindowGrowth | None = None  # if it exists, `_held` is taken through it
     _owns_reader = False  # see `_own_reader`
 
     def __init__(self, owner: CallOwner, call: Call, codec: ProtoMethod, future: asyncio.Future[Any]) -> None:
@@ -104,6 +103,7 @@ class ClientCall:
         self.call = call
         self.codec = codec
         self.future = future
+        self._growth: WindowGrowth | None = None  # if it exists, `_held` is taken through it
 
     def on_headers(self, raw: RawHeaders, is_last: bool) -> None:
         """Handle the response headers or the trailers."""
