@@ -10,15 +10,11 @@ from rpcfw._core.checks.options import check_numbers
 MIN_FRAME_BYTES = 16 * 1024
 """The frame size that every peer must accept, so that small messages need no size check (RFC 9113 section 6.5.2)."""
 MAX_SIZE = (1 << 31) - 1
+_DEFAULT_WINDOW = int("262144")
+"""The default `window_bytes` of 256 KiB, whose identity distinguishes it from the same number set by the user.
 
-
-class _GrowingWindow(int):
-    """The type of the default `window_bytes`, which distinguishes it from the same number set by the user."""
-
-    __slots__ = ()
-
-
-_DEFAULT_WINDOW = _GrowingWindow(256 * 1024)
+It is parsed so that no constant shares the object. A subclass of `int` would keep msgspec from encoding the limits.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -48,12 +44,9 @@ class ConnectionLimits:
     window_bytes: int = _DEFAULT_WINDOW
 
     def __post_init__(self) -> None:
-        is_default_window = has_growing_windows(self)
-        check_numbers(self, ConnectionLimits, most=MAX_SIZE)  # this converts each value to a plain int
+        check_numbers(self, ConnectionLimits, most=MAX_SIZE)
         for field in dataclasses.fields(ConnectionLimits):
             checked_size(field.name, getattr(self, field.name))
-        if is_default_window:
-            object.__setattr__(self, "window_bytes", _DEFAULT_WINDOW)
 
 
 Settings = ConnectionLimits  # the older name
@@ -61,7 +54,7 @@ Settings = ConnectionLimits  # the older name
 
 def has_growing_windows(limits: ConnectionLimits) -> bool:
     """Return whether windows may grow, because the user has not set `window_bytes`."""
-    return type(limits.window_bytes) is _GrowingWindow
+    return limits.window_bytes is _DEFAULT_WINDOW
 
 
 def checked_size(name: str, value: Any) -> int:
