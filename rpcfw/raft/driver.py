@@ -76,7 +76,12 @@ class Driver:
         self._journal = journal
         self._send = send
         self._election_ticks = options.protocol.election_ticks
-        self._redirects = Redirects(node, options.protocol.heartbeat_ticks, lambda: self.knows_removal)
+        self._redirects = Redirects(
+            node,
+            options.protocol.heartbeat_ticks,
+            lambda: self.knows_removal,
+            election_ticks=self._election_ticks,
+        )
         self._loop = asyncio.get_running_loop()
         # Timers and callbacks run in this context, instead of the context of the request that schedules them.
         self._context = contextvars.copy_context()

@@ -9,10 +9,13 @@ import asyncio
 from collections.abc import Callable
 
 import rpcfw
+from rpcfw.raft._timeouts import scale_for
 from rpcfw.raft.core import Node, Role
 
 _RETRY_AFTER_S = 0.05
 _HELD_S = 1.0
+_HELD_TICKS = 100
+"""`_HELD_S` suffices up to this election timeout. With a longer one, clients would run out of attempts."""
 _MAX_HELD = 10_000
 _NO_LEADER_REASON = "an election is in progress, or this member cannot reach the others"
 
@@ -21,13 +24,19 @@ class Redirects:
     """Redirects calls that arrive at this member to the current leader."""
 
     def __init__(
-        self, node: Node, heartbeat_ticks: int, is_removed: Callable[[], bool] = lambda: False
+        self,
+        node: Node,
+        heartbeat_ticks: int,
+        is_removed: Callable[[], bool] = lambda: False,
+        *,
+        election_ticks: int = 0,
     ) -> None:
         self._is_removed = is_removed
         self._node = node
         # Stop redirecting to a leader as soon as its heartbeat is overdue, because it may have crashed. The limit must
         # exceed the heartbeat interval; the two ticks are only a margin for delays.
         self._silence_ticks = heartbeat_ticks + 2
+        self._held_s = _HELD_S * scale_for(election_ticks, _HELD_TICKS)
         self._held: set[asyncio.Future[None]] = set()
 
     @property
@@ -45,7 +54,7 @@ class Redirects:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._held.add(waiter)
             try:
-                async with asyncio.timeout(_HELD_S):
+                async with asyncio.timeout(self._held_s):
                     await waiter
             except TimeoutError:
                 pass

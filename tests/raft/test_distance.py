@@ -48,6 +48,21 @@ def test_distant_members_replace_a_killed_leader():
     assert simulate(scenario, seed=SEED, conditions=apart(200)) == ["before", "after"]
 
 
+def test_a_call_outlasts_a_long_election():
+    async def scenario(simulation):
+        cluster = Cluster(simulation, protocol=Options(election_ticks=600))
+        leader = await asyncio.wait_for(cluster.leader(), 60)
+        await asyncio.sleep(4)  # until every member has heard from the leader
+        await simulation.crash(leader)
+        await asyncio.sleep(1)
+        survivors = [address(name) for name in NAMES if name != leader]
+        async with rpcfw.connect(*survivors, timeout_s=40) as client:
+            await client.stub(WordService).add("late")
+            return await client.stub(WordService).all()
+
+    assert simulate(scenario, seed=SEED) == ["late"]
+
+
 def test_a_replicated_service_commits_if_connecting_takes_more_than_a_second():
     async def scenario(simulation):
         start_tallies(simulation, election_ticks=300)
