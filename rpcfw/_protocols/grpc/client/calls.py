@@ -388,6 +388,9 @@ class StreamingCall(ClientCall):
         super().__init__(owner, call, codec, future)
         self._chunks: deque[bytes] = deque()
         self._read_bytes = 0
+        # Decoded items can be far larger than their messages, so a batch ends at the size up to which data of this
+        # type cannot exceed the memory limits.
+        self._batch_bytes = min(LARGE_BYTES, unchecked_bytes(cost_model(node_of(call.method.result))))
         self._messages: Iterator[bytes] = iter(())
         self._changed = changed = Notifier()
         self._error: Exception | None = None
@@ -449,14 +452,11 @@ class StreamingCall(ClientCall):
     def _decode_batch(self) -> list[Any]:
         batch = []
         size = 0
-        # Decoded items can be far larger than their messages, so a batch ends at the size up to which data of this
-        # type cannot exceed the memory limits.
-        max_size = min(LARGE_BYTES, unchecked_bytes(cost_model(node_of(self.call.method.result))))
         try:
             for message in self._messages:
                 batch.append(self._decode(message))
                 size += len(message)
-                if len(batch) >= _BATCH_ITEMS or size >= max_size:
+                if len(batch) >= _BATCH_ITEMS or size >= self._batch_bytes:
                     break
             if self._reader is not None and not self.future.done():
                 self._hold(self._reader.pending)

@@ -217,15 +217,18 @@ class Http2Link(asyncio.BufferedProtocol):
     ) -> None:
         """Send response headers, body data and trailers. Pass empty trailers to end the stream without any."""
         engine = self._engine
+        size = len(data)
         is_last = trailers is not None and not trailers
         try:
             if headers is not None:
                 engine.send_response(stream, headers, end_stream=is_last and not data)
-            needs_turn = len(data) > TURN_BYTES or stream in self._waiting
-            if data and trailers is None and not needs_turn:  # streamed data only waits on a busy link
-                needs_turn = self.write_paused or bool(self._waiting) or engine.remote_window_size < len(data)
-            if needs_turn:
+            if size > TURN_BYTES or stream in self._waiting:
                 self._turns.add(stream, data, trailers)
+            elif data and trailers is None:  # streamed data only waits on a busy link
+                if self.write_paused or self._waiting or engine.remote_window_size < size:
+                    self._turns.add(stream, data, None)
+                else:
+                    engine.send_data(stream, data)
             else:
                 if data or (is_last and headers is None):
                     engine.send_data(stream, data, end_stream=is_last)
