@@ -20,13 +20,15 @@ TIMEOUT_ADVICE = "to wait longer, use rpcfw.with_options(stub, timeout_s=...)"
 class Unsent(RpcError):
     """Raised when a call was not sent because its connection was closing or its server was unresponsive.
 
-    The client resends the call once.
+    A client with one address resends the call once. A cluster resends it until a node takes it.
 
     Attributes:
-        has_waited: whether the call was waiting in the connection's queue. Such a call can be resent more than once.
+        has_waited: whether the connection was busy with other calls. Such a call can be resent more than once.
+        was_refused: whether a gRPC peer may have received the call, and says that it did not process it. That is only
+            the peer's word, so even a cluster limits how often it resends such a call.
     """
 
-    has_waited = False
+    has_waited = was_refused = False
 
 
 class Abandoned(RpcError):

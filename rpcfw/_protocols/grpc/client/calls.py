@@ -21,6 +21,7 @@ from rpcfw._core.call import Call
 from rpcfw._core.codec import MessageError, MessageTooLarge
 from rpcfw._core.codec.limits.bounds import unchecked_bytes
 from rpcfw._core.codec.limits.costs import cost_model
+from rpcfw._core.failures.public import with_advice
 from rpcfw._core.items import Batch, stream_start
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.tree import node_of
@@ -29,7 +30,7 @@ from rpcfw._protocols.calls.attempts import Unsent, source_error
 from rpcfw._protocols.dispatcher.lost_calls import log_lost_call
 from rpcfw._protocols.grpc.client.headers import reply_metadata
 from rpcfw._protocols.grpc.client.session import ClientSession
-from rpcfw._protocols.grpc.http2.link import RawHeaders, ResetCode
+from rpcfw._protocols.grpc.http2.link import UNPROCESSED, RawHeaders, ResetCode
 from rpcfw._protocols.grpc.messages import MessageReader, pack_prefix, send_items
 from rpcfw._protocols.grpc.status import error_from
 from rpcfw._protocols.http.exchange import HeaderDecoder, decode_header
@@ -39,6 +40,7 @@ from rpcfw.errors import Code, Origin, RpcError
 _BATCH_ITEMS: Final = 256
 _REPLY_MARGIN_BYTES: Final = 64 * 1024
 """A method's next reply may be a little larger than its last one."""
+_PROXY_ADVICE: Final = "if a proxy limits the requests per connection, add ?calls_per_connection=LIMIT to the URL"
 _CODE_OF_STATUS: Final = {
     "400": Code.INTERNAL,
     "401": Code.UNAUTHENTICATED,
@@ -224,17 +226,34 @@ class ClientCall:
 
     def on_closed(self, code: int) -> None:
         """Fail the call, because its stream closed before the status arrived."""
-        if code == ResetCode.REFUSED_STREAM and self._reader is None:
-            # The pool resends a call that fails with `Unsent`. That is unsafe for a client stream, which may be
-            # partly consumed, so its retry is left to the `Retry` middleware.
-            kind = RpcError if self.call.method.kind.streams_in else Unsent
-            message = f"{self.codec.path}: {self.owner.peer} refused the call before processing it"
-            self.fail(kind(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False))
-            return
-        is_late = self.owner.session.loop.time() >= self.call.deadline
-        found = Code.DEADLINE_EXCEEDED if is_late else _CODE_OF_RESET.get(code, Code.INTERNAL)
-        message = f"{self.codec.path}: {self.owner.peer} closed the stream without a status (HTTP/2 error code {code})"
-        self.fail(RpcError(found, message, origin=Origin.CONNECTION))
+        if code != UNPROCESSED:
+            self.fail(self._reset_error(code))
+        elif self._reader is None:
+            self.fail(self._refusal())
+        else:  # a response has begun, so the handler has run after all
+            self.fail(self._reset_error(ResetCode.REFUSED_STREAM))
+
+    def _refusal(self) -> RpcError:
+        """Return the error for a call that has certainly not run."""
+        # The pool resends a call that fails with `Unsent`. That is unsafe for a client stream, which may be partly
+        # consumed, so its retry is left to the `Retry` middleware.
+        kind = RpcError if self.call.method.kind.streams_in else Unsent
+        message = f"{self.codec.path}: {self.owner.peer} refused the call before processing it"
+        error = kind(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
+        if isinstance(error, Unsent):
+            error.was_refused = True
+        return with_advice(error, _PROXY_ADVICE) if self.owner.session.may_be_proxy else error
+
+    def _reset_error(self, reset_code: int) -> RpcError:
+        """Return the error for a call that was reset, and may have run."""
+        code = _CODE_OF_RESET.get(reset_code, Code.INTERNAL)
+        problem = f"closed the stream without a status (HTTP/2 error code {reset_code:d})"
+        if self.owner.session.loop.time() >= self.call.deadline:
+            code = Code.DEADLINE_EXCEEDED
+        elif reset_code == ResetCode.REFUSED_STREAM and self._reader is None:
+            code = Code.UNAVAILABLE
+            problem = "refused the call, which a proxy can also do after the method has run"
+        return RpcError(code, f"{self.codec.path}: {self.owner.peer} {problem}", origin=Origin.CONNECTION)
 
     def fail(self, error: Exception | None) -> None:
         """End the call with an error, or silently if `error` is None, and cancel it on the server."""
@@ -354,7 +373,9 @@ class OneWayCall(ClientCall):
         path = self.call.method.path
         is_unread = False
         if isinstance(error, Unsent):
-            log_lost_call(path, error.code, "the server refused its stream, or the connection closed first")
+            reason = "the server refused its stream, or the connection closed first"
+            may_be_limited = error.was_refused and session.may_be_proxy
+            log_lost_call(path, error.code, f"{reason}; {_PROXY_ADVICE}" if may_be_limited else reason)
         elif isinstance(error, RpcError):
             has_expired = error.code is Code.DEADLINE_EXCEEDED and error.origin is Origin.LOCAL
             if has_expired and session.unsent(self.stream):

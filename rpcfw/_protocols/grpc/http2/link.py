@@ -40,6 +40,10 @@ QUEUED_BYTES: Final = 64 * 1024
 """A sender waits while at least this much of its stream's data has not been written."""
 ALLOWS_PINGS: Final = 0xF72C
 """A private setting by which an rpcfw server allows pings at any rate. Unlike a header, no proxy forwards it."""
+_C_CORE: Final = 0xFE03
+"""A private setting of gRPC's C core, on which grpcio is built. No proxy forwards it either."""
+UNPROCESSED: Final = -1
+"""Replaces the code REFUSED_STREAM in `on_closed` if the request has certainly not reached a handler."""
 _WRITE_BYTES: Final = 256 * 1024
 _DEFAULT_WINDOW: Final = 65_535
 _MAX_WINDOW: Final = 2**31 - 2**24
@@ -100,7 +104,7 @@ class StreamListener(Protocol):
         """Handle body data. Pass its size to `Http2Link.consume` once it has been processed."""
 
     def on_closed(self, code: int, /) -> None:
-        """Handle the end of the stream. `code` is 0 unless the stream was reset."""
+        """Handle the end of the stream. `code` is 0 unless the stream was reset. See also `UNPROCESSED`."""
 
 
 class Http2Link(asyncio.BufferedProtocol):
@@ -116,6 +120,7 @@ class Http2Link(asyncio.BufferedProtocol):
         reason: Why the connection closed.
         write_paused: Whether the transport's write buffer is full.
         allows_pings: Whether the peer has sent the setting `ALLOWS_PINGS`.
+        may_be_proxy: False if the peer's settings show that it is an rpcfw server or gRPC's C core.
         may_grow: Whether the peer is distant, and the windows of streams may therefore grow.
         grown_bytes: The total growth of those windows.
     """
@@ -160,6 +165,8 @@ class Http2Link(asyncio.BufferedProtocol):
         self.reason = ""
         self.closed = self.write_paused = self.allows_pings = self._is_scheduled = self._is_lost = False
         self._may_leak = False  # see `_LEAKED_WINDOW`
+        self.may_be_proxy = True
+        self._last_accepted_stream = _UNLIMITED  # from the peer's GOAWAY frame
         self._buffer = buffer
         self._step_bytes = _UNLIMITED if is_client else _STEP_BYTES
         self._blocked: dict[int, Notifier] = {}
@@ -474,7 +481,8 @@ class Http2Link(asyncio.BufferedProtocol):
                 if self._waiting:
                     self._waiting.pop(event.stream_id, None)
                 if (stream := streams.pop(event.stream_id, None)) is not None:
-                    stream.on_closed(event.error_code)
+                    code = event.error_code
+                    stream.on_closed(UNPROCESSED if code and self._is_unprocessed(event) else code)
             elif kind is ResponseReceived or kind is TrailersReceived:
                 if (stream := streams.get(event.stream_id)) is not None:
                     stream.on_headers(event.headers, kind is TrailersReceived or event.end_stream)
@@ -486,10 +494,22 @@ class Http2Link(asyncio.BufferedProtocol):
             elif kind in _CONTROL_EVENTS:
                 self._on_control(event)
 
+    def _is_unprocessed(self, closed: StreamClosed) -> bool:
+        """Return whether a stream was certainly refused before its handler ran.
+
+        REFUSED_STREAM alone does not show that. HAProxy also sends it if its server dies during a call.
+        """
+        if closed.error_code != ResetCode.REFUSED_STREAM:
+            return False
+        is_unwritten = closed.local_error is not None
+        return is_unwritten or closed.stream_id > self._last_accepted_stream or not self.may_be_proxy
+
     def _on_control(self, event: Any) -> None:
         if isinstance(event, ngh2.SettingsReceived):
             settings = self._engine.remote_settings
             self.allows_pings = event.settings.get(ALLOWS_PINGS, self.allows_pings) == 1
+            if self.allows_pings or _C_CORE in event.settings:
+                self.may_be_proxy = False
             self.on_settings(
                 settings.get(ngh2.Setting.MAX_CONCURRENT_STREAMS, _UNLIMITED),
                 settings.get(ngh2.Setting.MAX_HEADER_LIST_SIZE, _UNLIMITED),
@@ -500,6 +520,7 @@ class Http2Link(asyncio.BufferedProtocol):
         elif isinstance(event, ngh2.PingAcknowledged):
             self.on_ping_ack(event.opaque_data)
         elif isinstance(event, ngh2.GoAwayReceived):
+            self._last_accepted_stream = event.last_stream_id
             self.on_goaway(event.error_code, event.debug_data[:200].decode(errors="replace"))
         else:
             self._stop(
