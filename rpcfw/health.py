@@ -58,6 +58,7 @@ class Health:
     def __init__(self, services: Iterable[str]) -> None:
         self._statuses = dict.fromkeys(services, Status.SERVING)
         self.ended = False
+        self._is_leaving = False  # see `_fail_checks`
         self._unready: frozenset[str] = frozenset()  # the Raft members without a majority
         # `_server/readiness.py` maps each failing readiness check to its name here.
         self._failing: dict[object, str] = {}
@@ -122,13 +123,14 @@ class Health:
     @local
     def status(self, service: str = "") -> Status:
         """Return the status of a service, or SERVICE_UNKNOWN if there is no such service."""
+        is_ending = self.ended or self._is_leaving
         if service in self._custom:
-            return Status.NOT_SERVING if self.ended else self._custom[service]
+            return Status.NOT_SERVING if is_ending else self._custom[service]
         if service:
             known = self._statuses.get(service, Status.SERVICE_UNKNOWN)
-            is_down = self.ended or ((self._unready or self._failing) and service != _RAFT_PEER)
+            is_down = is_ending or ((self._unready or self._failing) and service != _RAFT_PEER)
             return Status.NOT_SERVING if is_down and known is Status.SERVING else known
-        serves = not (self.ended or self._unready or self._failing) and all(
+        serves = not (is_ending or self._unready or self._failing) and all(
             status is Status.SERVING for status in self._statuses.values()
         )
         return Status.SERVING if serves else Status.NOT_SERVING
@@ -185,6 +187,14 @@ class Health:
         All services become NOT_SERVING. Each open `watch` stream sends this status and then ends.
         """
         self.ended = True
+        self._changed.notify()
+
+    def _fail_checks(self) -> None:
+        """Fail all health checks during the shutdown delay.
+
+        Heartbeats do not report this, because a client behind a load balancer has no other address to try.
+        """
+        self._is_leaving = True
         self._changed.notify()
 
     def _set_ready(self, member: str, is_ready: bool) -> None:

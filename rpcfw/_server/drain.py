@@ -1,7 +1,7 @@
 """Graceful shutdown: deregister, wait for calls to finish, then cancel the remaining ones.
 
-`Server._end` runs these steps in order. After deregistering, the server stops listening and asks clients to disconnect.
-After cancelling the remaining calls, the server exits the lifespan.
+`Server._end` runs these steps in order. After deregistering and any shutdown delay, the server stops listening and asks
+clients to disconnect. After cancelling the remaining calls, the server exits the lifespan.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ class Drain:
         protocols: the protocols served in addition to the native one.
         before: hooks that run while the server still accepts calls, for example to deregister or transfer leadership.
         on_idle: called when only the server's calls to itself remain. `Transactions` then stops starting such calls.
+        delay_s: how long the server keeps listening after its health checks have begun to fail.
         cut: set this event to stop waiting immediately.
     """
 
@@ -60,6 +61,7 @@ class Drain:
         self.protocols: Sequence[ServerProtocol] = ()
         self.before: list[Callable[[], Awaitable[None]]] = []
         self.on_idle: Callable[[], None] = lambda: None
+        self.delay_s = 0.0
         self.cut = asyncio.Event()
 
     async def run_hooks(self, timeout_s: float) -> None:
@@ -81,6 +83,12 @@ class Drain:
         for outcome in leaving.result():
             if isinstance(outcome, Exception):
                 logger.warning("shutdown hook failed: %s", outcome)
+
+    async def keep_serving(self, until: float) -> None:
+        """Wait until a time on the loop's clock, or until `cut` is set."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(until):
+                await self.cut.wait()
 
     async def wait_for_calls(self, grace_s: float) -> None:
         """Wait up to `grace_s` seconds for clients to disconnect, protocols to drain and background work to end."""

@@ -238,6 +238,7 @@ class Server:
         self._drain = Drain(
             self._dispatcher, self._connections, self._datagrams, self._background, self._executors
         )
+        self._drain.delay_s = self.limits.shutdown_delay_s
         self.protocols: tuple[ServerProtocol, ...] = ()
         self._add_protocols(protocols)
         self._lag = LagMeter(_LAG_INTERVAL_S)
@@ -385,6 +386,11 @@ class Server:
 
     async def _start(self) -> None:
         check_grpc_ports(self._listen, self._host)
+        if (delay_s := self.limits.shutdown_delay_s) and delay_s >= self.grace_s:
+            raise ValueError(
+                f"shutdown_delay_s={delay_s:g} leaves running calls no part of the grace period of "
+                f"{self.grace_s:g} s; increase grace_s, or --grace of `rpcfw run`"
+            )
         if self._lifespan is None:
             await self._open()
             return
@@ -551,8 +557,7 @@ class Server:
         loop = asyncio.get_running_loop()
         drain = self._drain
         ends_at = loop.time() + grace_s
-        if drain.before and grace_s > 0:
-            await drain.run_hooks(min(grace_s, PARTING_S))
+        await self._announce_shutdown(grace_s)
         self._dispatcher.draining = True
         self.health.end()
         self._connections.hang_up()  # stops listening
@@ -565,6 +570,19 @@ class Server:
                 await self._references.objects.wait_released(max(PATIENCE_S, ends_at - loop.time()))
             finally:  # even if the loop is being torn down
                 await self._close_rest(ends_at)
+
+    async def _announce_shutdown(self, grace_s: float) -> None:
+        """Let registries and load balancers remove the server while it still serves."""
+        drain = self._drain
+        delay_ends_at = asyncio.get_running_loop().time() + drain.delay_s
+        has_delay = 0 < drain.delay_s < grace_s and bool(self.endpoints) and not drain.cut.is_set()
+        if has_delay:
+            logger.info("failing health checks for %g s before shutting down (shutdown_delay_s)", drain.delay_s)
+            self.health._fail_checks()
+        if drain.before and grace_s > 0:
+            await drain.run_hooks(min(grace_s, PARTING_S))
+        if has_delay:
+            await drain.keep_serving(delay_ends_at)
 
     async def _close_rest(self, ends_at: float) -> None:
         """Close the dispatcher, the executors, the monitors and the lifespan."""

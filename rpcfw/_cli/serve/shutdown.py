@@ -171,6 +171,11 @@ class Shutdown:
         )
         self._on_loop(self._start_stop_task, server.drain, grace_s)
 
+    def skip_delay(self) -> None:
+        """Ignore `shutdown_delay_s`, because other workers keep serving, and a load balancer must not remove them."""
+        if self._server is not None:
+            self._server._drain.delay_s = 0.0
+
     def end_soon(self, code: int) -> None:
         """Force the process to exit with `code`, allowing a short time for application cleanup.
 

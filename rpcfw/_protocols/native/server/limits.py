@@ -47,6 +47,8 @@ class Limits:
         max_references: the maximum number of remote references in each direction on one connection.
         compression: whether to compress native messages of 64 KiB or more, in both directions. This only applies to
             clients that enable it in `ConnectionOptions`.
+        shutdown_delay_s: how long a graceful shutdown keeps serving while health checks fail, so that a load balancer
+            can remove the server first. It is part of the grace period.
     """
 
     max_connections: int = 10_000
@@ -72,12 +74,19 @@ class Limits:
     reference_lease_s: float = dataclasses.field(default=30.0, kw_only=True)
     max_references: int = dataclasses.field(default=10_000, kw_only=True)
     compression: bool = dataclasses.field(default=False, kw_only=True)
+    shutdown_delay_s: float = dataclasses.field(default=0.0, kw_only=True)
 
     def __post_init__(self) -> None:
         resolve_aliases(self, spin_turns="busy_poll_turns")
         # Each keyword gives the value that replaces None. A pool size stays None, which selects the executor's default.
         check_numbers(
-            self, Limits, max_connections=sys.maxsize, min_ping_interval_s=0.0, threads=None, processes=None
+            self,
+            Limits,
+            max_connections=sys.maxsize,
+            min_ping_interval_s=0.0,
+            shutdown_delay_s=0.0,
+            threads=None,
+            processes=None,
         )
         check_instance(self.connection, "connection", ConnectionLimits, "ConnectionLimits(...)")
         check_instance(self.compression, "compression", bool, "True or False")
