@@ -414,7 +414,8 @@ class Client(ReplicationAware, PinAware):
     def _extract_keepalive_options(self, url: str) -> str:
         """Validate and store the gRPC keepalive options of a registry URL, and return the URL without them."""
         base, _, query = plain_url(url).partition("?")
-        if "keepalive_" not in query or base.partition(":")[0] not in (*BUILT_IN, "rpcfw"):
+        has_options = "keepalive_" in query or "calls_per_connection" in query
+        if not has_options or base.partition(":")[0] not in (*BUILT_IN, "rpcfw"):
             return url  # a third-party registry may have its own options with these names
         labels = dict(parse_qsl(query, keep_blank_values=True))
         Keepalive(labels)  # raises ValueError for an invalid option
