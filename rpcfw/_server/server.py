@@ -577,7 +577,9 @@ class Server:
         delay_ends_at = asyncio.get_running_loop().time() + drain.delay_s
         has_delay = 0 < drain.delay_s < grace_s and bool(self.endpoints) and not drain.cut.is_set()
         if has_delay:
-            logger.info("failing health checks for %g s before shutting down (shutdown_delay_s)", drain.delay_s)
+            logger.info(
+                "failing health checks for %g s before shutting down (shutdown_delay_s)", drain.delay_s
+            )
             self.health._fail_checks()
         if drain.before and grace_s > 0:
             await drain.run_hooks(min(grace_s, PARTING_S))

@@ -40,7 +40,9 @@ from rpcfw.errors import Code, Origin, RpcError
 _BATCH_ITEMS: Final = 256
 _REPLY_MARGIN_BYTES: Final = 64 * 1024
 """A method's next reply may be a little larger than its last one."""
-_PROXY_ADVICE: Final = "if a proxy limits the requests per connection, add ?calls_per_connection=LIMIT to the URL"
+_PROXY_ADVICE: Final = (
+    "if a proxy limits the requests per connection, add ?calls_per_connection=LIMIT to the URL"
+)
 _CODE_OF_STATUS: Final = {
     "400": Code.INTERNAL,
     "401": Code.UNAUTHENTICATED,
@@ -409,6 +411,7 @@ class StreamingCall(ClientCall):
         super().__init__(owner, call, codec, future)
         self._chunks: deque[bytes] = deque()
         self._read_bytes = 0
+        self._owed_bytes = 0  # the part of `_chunks` that has not been returned to the flow control window
         # Decoded items can be far larger than their messages, so a batch ends at the size up to which data of this
         # type cannot exceed the memory limits.
         self._batch_bytes = min(LARGE_BYTES, unchecked_bytes(cost_model(node_of(call.method.result))))
@@ -434,9 +437,20 @@ class StreamingCall(ClientCall):
         """Buffer a part of the response. The flow control window limits how much can be buffered."""
         self.owner.session.may_ping_at = 0.0
         self._chunks.append(data)
+        self._owed_bytes += len(data)
         self._changed.notify()
         if is_last:
             self._on_missing_trailers()
+
+    def _return_window(self) -> None:
+        if self._owed_bytes:
+            self.owner.session.consume(self.stream, self._owed_bytes)
+            self._owed_bytes = 0
+
+    def _end(self, *, reset: bool) -> None:
+        # The caller may never read the rest or close the stream, and the connection's window must not shrink for good.
+        self._return_window()
+        super()._end(reset=reset)
 
     def _result(self) -> Any:
         # A stream has no result. Its size is 0 here, because `_decode_batch` reports the sizes of the items.
@@ -451,7 +465,7 @@ class StreamingCall(ClientCall):
             if self._chunks and self._reader is not None:
                 data = b"".join(self._chunks)
                 self._chunks.clear()
-                self.owner.session.consume(self.stream, len(data))
+                self._return_window()
                 self._read_bytes += len(data)
                 self._messages = self._own_reader().feed(data)
             elif self.future.done():
@@ -497,7 +511,6 @@ class StreamingCall(ClientCall):
             self._error = None
 
     def _drop(self) -> None:
-        self.owner.session.consume(self.stream, sum(map(len, self._chunks)))
         self._chunks.clear()
         self._messages = iter(())
         self.fail(None)

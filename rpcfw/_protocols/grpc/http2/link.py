@@ -172,6 +172,9 @@ class Http2Link(asyncio.BufferedProtocol):
         self._blocked: dict[int, Notifier] = {}
         self._turns = Turns(self._engine)
         self._waiting = self._turns.waiting  # a shortcut, because every call checks whether it is empty
+        # The requests that were made while `write_paused`. ngh2 would keep their data until the next write, even after
+        # a reset, so a frozen server would let timed-out calls pile up.
+        self._withheld: dict[int, bytes] = {}
         self.may_grow = False
         self.grown_bytes = 0
         self._connected_at = self._round_trip_s = 0.0
@@ -211,8 +214,13 @@ class Http2Link(asyncio.BufferedProtocol):
             stream = self._engine.send_request(headers)
             if len(data) > TURN_BYTES and not keeps_order:
                 self._turns.add(stream, data, () if is_last else None)
-            elif data or is_last:
-                self._engine.send_data(stream, data, end_stream=is_last)
+            elif not self.write_paused:
+                if data or is_last:
+                    self._engine.send_data(stream, data, end_stream=is_last)
+            elif is_last:
+                self._withheld[stream] = data
+            elif data:
+                self._turns.add(stream, data, None)  # the stream's items queue behind it
         except NGH2Error:
             return 0
         if not self._is_scheduled:
@@ -263,6 +271,7 @@ class Http2Link(asyncio.BufferedProtocol):
         """Close a stream immediately, and discard its unsent data."""
         self._may_leak = True
         self._waiting.pop(stream, None)
+        self._withheld.pop(stream, None)
         self._control(self._engine.reset_stream, stream, int(code))
 
     def consume(self, stream: int, size: int) -> None:
@@ -305,6 +314,8 @@ class Http2Link(asyncio.BufferedProtocol):
         size = self._engine.queued_body_size(stream)
         if self._waiting:
             size += self._turns.size_of(stream)
+        if self._withheld:
+            size += len(self._withheld.get(stream, b""))
         return size
 
     async def drain(self, stream: int) -> None:
@@ -359,6 +370,12 @@ class Http2Link(asyncio.BufferedProtocol):
             window -= window // 2
         return self._turns.submit_next(min(window, TURN_BYTES))
 
+    def _submit_withheld(self) -> None:
+        for stream, data in self._withheld.items():
+            with contextlib.suppress(NGH2Error):  # the stream or the connection has closed
+                self._engine.send_data(stream, data, end_stream=True)
+        self._withheld.clear()
+
     def _submit_consumed(self) -> None:
         acknowledge = self._engine.acknowledge_received_data
         for stream, size in self._consumed:
@@ -410,6 +427,7 @@ class Http2Link(asyncio.BufferedProtocol):
             self.on_lost()
             self.streams.clear()
             self._waiting.clear()
+            self._withheld.clear()
             while self._blocked:
                 self._blocked.popitem()[1].notify()
 
@@ -459,6 +477,7 @@ class Http2Link(asyncio.BufferedProtocol):
 
     def resume_writing(self) -> None:
         self.write_paused = False
+        self._submit_withheld()
         self.schedule()
 
     def connection_lost(self, exc: BaseException | None) -> None:
