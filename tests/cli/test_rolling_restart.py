@@ -107,6 +107,20 @@ async def test_no_call_is_lost_under_load_over_any_protocol(folder, start):
 
 
 @pytest.mark.slow
+def test_a_replaced_worker_skips_the_shutdown_delay_but_a_stopped_one_does_not(folder, start):
+    deploy(folder, "old")
+    delay = {"RPCFW_SERVER__LIMITS__SHUTDOWN_DELAY_S": "600"}
+    running = start("run", "app.py", *FREE_PORT, "--workers", "2", "--http", "--grace", "900", **delay)
+    endpoint, _ = serving(running, 2)
+    running.signal(signal.SIGHUP)
+    running.wait_for("restart complete")
+    assert "shutdown_delay_s" not in running.text
+    running.signal(signal.SIGTERM)
+    running.wait_for("failing health checks for 600 s")
+    assert asyncio.run(over_http(rpcfw.Endpoint.parse(endpoint).port)) == "old"
+
+
+@pytest.mark.slow
 def test_old_workers_stay_until_a_release_starts(folder, rpcfw):
     """The supervisor runs under nohup, in a directory that is a symbolic link to the release."""
     current = folder / "current"

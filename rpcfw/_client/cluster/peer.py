@@ -282,7 +282,8 @@ class Peer:
                     connection.session.abort(reason)
                 self._went_down(reason)
             else:
-                short_lived = short_lived + 1 if loop.time() - connected_at < self._options.attempt_s else 0
+                has_lasted = connection.is_used_up or loop.time() - connected_at >= self._options.attempt_s
+                short_lived = 0 if has_lasted else short_lived + 1
                 # Reconnect at once after a lasting connection. Back off if the server keeps closing new ones.
                 if not short_lived or channel.connections:
                     continue

@@ -77,6 +77,7 @@ class PooledConnection:
         draining: Whether the connection has stopped accepting calls.
         farewell: The reason that the server gave for closing the connection.
         is_sent_away: Whether the server has asked the client to leave, as opposed to rejecting it.
+        is_used_up: Whether the connection has started as many calls as it may, and is replaced for that reason.
         clock: Returns the event loop's time.
         next_stream: The number of the next call.
     """
@@ -84,7 +85,7 @@ class PooledConnection:
     peer: str
     draining: bool
     farewell: str
-    is_sent_away = False
+    is_sent_away = is_used_up = False
     clock: Callable[[], float]
     next_stream: int
     session: PooledSession

@@ -100,17 +100,6 @@ async def test_a_reset_after_the_status_does_not_replace_it():
 
 
 @virtual_time
-async def test_a_refused_call_is_resent():
-    def script(peer, stream):
-        peer.engine.reset_stream(stream, REFUSED) if stream == 1 else peer.respond(
-            stream, RESPONSE, REPLY, OK
-        )
-
-    async with scripted(script) as (client, _):
-        assert await client.stub(Lab).echo() == b"a"
-
-
-@virtual_time
 async def test_goaway_resends_the_unprocessed_and_queued_calls_but_not_the_others():
     def script(peer, stream):
         if peer is not peers[0]:

@@ -1,4 +1,4 @@
-"""A connection is replaced before streams that were reset in the middle of a DATA frame use up its window."""
+"""Streams that end early return their part of the connection's window, or the connection is replaced in time."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -9,7 +9,7 @@ import pytest
 import rpcfw
 from rpcfw._protocols.grpc.http2 import link
 from tests.protocols.grpc.raw import OK, codec_of, framed, scripted
-from tests.protocols.grpc.service import served
+from tests.protocols.grpc.service import listed, served, stream_of
 from tests.support.virtual_time import virtual_time
 
 WINDOW = 300_000
@@ -66,6 +66,31 @@ async def test_a_client_survives_downloads_that_it_closes_early(downloads):
         await asyncio.sleep(10)
         assert len(peers) > 1
         assert [peer.lost.is_set() for peer in peers] == [*[True] * (len(peers) - 1), False]
+
+
+@virtual_time
+async def test_streams_that_have_arrived_and_are_never_read_return_their_window():
+    body = framed(codec_of(Files, "read").encode_result(FRAME))
+
+    def script(peer, stream):
+        peer.respond(stream, body=body, trailers=OK)
+
+    def dropping(handler):
+        async def handle(call):
+            result = await handler(call)
+            if call.method.name == "get":
+                return result
+            await asyncio.sleep(0.1)  # the whole stream arrives
+            return stream_of([])
+
+        return handle
+
+    async with scripted(script, middleware=[dropping]) as (client, peers):
+        files = client.stub(Files)
+        for _ in range(3 * WINDOW // len(FRAME)):
+            assert await listed(files.read()) == []
+        assert await files.get() == FRAME
+        assert len(peers) == 1
 
 
 @virtual_time
