@@ -125,6 +125,13 @@ class Http2Link(asyncio.BufferedProtocol):
         grown_bytes: The total growth of those windows.
     """
 
+    # With its subclass, a link has more attributes than Python stores inline, and a dict would slow down every call.
+    __slots__ = ("_blocked", "_buffer", "_connected_at", "_consumed", "_engine", "_is_lost", "_is_scheduled",
+                 "_last_accepted_stream", "_may_leak", "_responses", "_round_trip_s", "_step_bytes", "_stream_window",
+                 "_turns", "_waiting", "_withheld", "allows_pings", "closed", "context", "grown_bytes", "limits",
+                 "link", "loop", "max_header_bytes", "may_be_proxy", "may_grow", "read_at", "reason", "streams",
+                 "write_paused")  # fmt: skip
+
     def __init__(self, limits: ConnectionLimits, buffer: memoryview, *, is_client: bool) -> None:
         # Headers that exceed `max_metadata_bytes` should reach rpcfw's own check, which fails only that call. So the
         # HTTP/2 limits must be higher. The factor 4, here and below, and the count 4096 are margins.
