@@ -575,7 +575,10 @@ class Server:
         """Let registries and load balancers remove the server while it still serves."""
         drain = self._drain
         delay_ends_at = asyncio.get_running_loop().time() + drain.delay_s
-        has_delay = 0 < drain.delay_s < grace_s and bool(self.endpoints) and not drain.cut.is_set()
+        has_delay = bool(drain.delay_s and self.endpoints) and not drain.cut.is_set()
+        if has_delay and drain.delay_s >= grace_s:
+            has_delay = False
+            logger.info("skipping shutdown_delay_s, because the shutdown only has %.1f s", grace_s)
         if has_delay:
             logger.info(
                 "failing health checks for %g s before shutting down (shutdown_delay_s)", drain.delay_s

@@ -436,6 +436,8 @@ class Peer:
                 self._came_up()
             elif not self.draining and (load := channel.connections[0].session.peer_load):
                 self._apply_heartbeat(load)  # it usually arrives together with the handshake
+        elif self.up and channel.was_used_up:
+            return  # the server is healthy, so its calls wait for the next connection instead of going elsewhere
         elif self.up and channel.is_lost:
             self.lost_at = asyncio.get_running_loop().time()
             self._went_down(channel.last_end or "the connection was lost")

@@ -20,10 +20,10 @@ TIMEOUT_ADVICE = "to wait longer, use rpcfw.with_options(stub, timeout_s=...)"
 class Unsent(RpcError):
     """Raised when a call was not sent because its connection was closing or its server was unresponsive.
 
-    A client with one address resends the call once. A cluster resends it until a node takes it.
+    A client with one address resends the call once, and a cluster until a node takes it, with these exceptions.
 
     Attributes:
-        has_waited: whether the connection was busy with other calls. Such a call can be resent more than once.
+        has_waited: whether other calls had filled or used up the connection. Any client can resend such a call again.
         was_refused: whether a gRPC peer may have received the call, and says that it did not process it. That is only
             the peer's word, so even a cluster limits how often it resends such a call.
     """

@@ -1,6 +1,7 @@
 """The gRPC client only resends a refused call that has certainly not run, and keeps to a proxy's limit on requests."""
 
 import asyncio
+import contextlib
 
 import ngh2
 import pytest
@@ -8,7 +9,10 @@ import pytest
 import rpcfw
 from rpcfw import Code
 from rpcfw._protocols.grpc.http2.link import ALLOWS_PINGS
-from rpcfw.middleware import Retry
+from rpcfw.balancer import ConsistentHash
+from rpcfw.grpc import Grpc
+from rpcfw.middleware import Broadcast, Retry
+from rpcfw.transport import default_transports
 from tests.protocols.grpc.raw import OK, RESPONSE, codec_of, framed, scripted
 from tests.protocols.grpc.service import Lab, error_of, stream_of
 from tests.support.virtual_time import virtual_time
@@ -136,6 +140,42 @@ async def test_calls_per_connection_closes_a_used_connection_without_a_goaway():
         for _ in range(3):
             await client.stub(Lab).echo()
         assert [peer.lost.is_set() for peer in peers] == [True, False]
+
+
+@virtual_time
+async def test_a_node_keeps_its_keys_and_broadcasts_while_its_connection_is_replaced():
+    transports, labs = default_transports(), {name: Lab(name) for name in "ab"}
+    urls = [f"mem://{name}?protocol=grpc&calls_per_connection=3" for name in labs]
+    options = {"balancer": ConsistentHash(lambda call: b"key"), "middleware": [Broadcast("t.Lab.echo")]}
+    async with contextlib.AsyncExitStack() as stack:
+        for name, lab in labs.items():
+            server = rpcfw.serve(
+                lab, listen=f"mem://{name}", transports=transports, protocols=[Grpc(reflection=False)]
+            )
+            await stack.enter_async_context(server)
+        client = await stack.enter_async_context(rpcfw.connect(*urls, transports=transports, **options))
+        await client.ready(Lab, nodes=2)
+        assert len({await client.stub(Lab).who() for _ in range(20)}) == 1
+        for _ in range(20):
+            assert await client.stub(Lab).echo(b"a") == b"a"
+
+
+@virtual_time
+async def test_a_node_whose_next_connection_fails_goes_down():
+    events, transports = [], default_transports()
+    cluster = rpcfw.ClusterOptions(on_event=lambda event: events.append(event.kind.name))
+    url = "mem://a?protocol=grpc&calls_per_connection=1"
+    async with (
+        rpcfw.serve(
+            Lab(), listen="mem://a", transports=transports, protocols=[Grpc(reflection=False)]
+        ) as server,
+        rpcfw.connect(url, transports=transports, cluster=cluster) as client,
+    ):
+        await client.ready(Lab)
+        server._connections.hang_up()
+        await client.stub(Lab).echo()
+        await asyncio.sleep(1)
+        assert events[-1] == "DOWN"
 
 
 @pytest.mark.parametrize("url", ["grpc://127.0.0.1:1", "rpcfw://127.0.0.1:1"])

@@ -40,6 +40,7 @@ class Channel(Pool, RetryableHandler):
     Attributes:
         last_end: the reason why a connection was last removed from the pool.
         is_lost: whether that connection was lost, as opposed to closed gracefully.
+        was_used_up: whether that connection had only reached its limit of calls.
         sole: the open connection if the pool size is 1 and that connection accepts calls, or None otherwise.
     """
 
@@ -73,7 +74,7 @@ class Channel(Pool, RetryableHandler):
         self._draining: dict[PooledConnection, None] = {}  # ordered, to keep simulations deterministic
         self._fill_task: asyncio.Task[None] | None = None
         self.last_end = ""
-        self.is_lost = False
+        self.is_lost = self.was_used_up = False
         self._idle_timer: asyncio.TimerHandle | None = None
         self._age_timers: dict[PooledConnection, asyncio.TimerHandle] = {}
         self._closed = False
@@ -259,6 +260,7 @@ class Channel(Pool, RetryableHandler):
             timer.cancel()  # it would keep the connection in memory
         self.last_end = connection.farewell or connection.session.reason
         self.is_lost = connection.session.closed
+        self.was_used_up = connection.is_used_up
         if connection.session.closed:
             self._draining.pop(connection, None)
         else:
