@@ -118,6 +118,7 @@ nav:
   - Operations:
       - operations/configuration.md
       - operations/graceful-shutdown.md
+      - operations/load-balancers.md
       - operations/observability.md
       - operations/console.md
       - operations/security.md

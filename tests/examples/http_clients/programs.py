@@ -11,8 +11,9 @@ from tests.docs.pages import blocks_of
 from tests.examples.http_clients.conftest import HERE, TIMEOUT_S
 from tests.tools import program
 
-_GUIDE = HERE.parents[2] / "docs/guide/http-deployment.md"
-(GUIDE_LOCATION,) = [block.text for block in blocks_of(_GUIDE) if "proxy_pass" in block.text]
+_GUIDE = HERE.parents[2] / "docs/operations/load-balancers.md"
+_FILES = {block.note: block.text for block in blocks_of(_GUIDE)}
+GUIDE_LOCATION = _FILES["shop-http.conf"].replace("http://shop_http", "http://127.0.0.1:7000")
 NGINX_CONFIG = """
 daemon off;
 master_process off;
