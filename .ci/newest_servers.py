@@ -51,6 +51,7 @@ PROXY_TESTS = [
     "tests/protocols/grpc/test_clients.py",
     "tests/protocols/http/test_real_clients.py",
     "tests/protocols/mcp/test_keepalive.py",
+    "tests/proxies",
 ]
 UNRELATED = "chromium or mypy or mariadb or test_consul or test_dns or test_zeroconf"
 
