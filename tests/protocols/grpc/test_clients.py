@@ -141,9 +141,11 @@ async def test_chromium_calls_with_connect_and_grpc_web_across_origins(page, tmp
 
 @pytest.fixture
 async def proxied(address):
-    """A stub for the warehouse, behind nginx with the configuration from the guide."""
+    """A stub for the warehouse, behind nginx with the configuration from the manual."""
     (location,) = [
-        block.text for block in blocks_of(ROOT / "docs/guide/grpc.md") if "grpc_pass" in block.text
+        block.text
+        for block in blocks_of(ROOT / "docs/operations/load-balancers.md")
+        if "grpc_pass" in block.text
     ]
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     with tempfile.TemporaryDirectory() as folder:  # tmp_path can be too long for a Unix socket
@@ -151,7 +153,7 @@ async def proxied(address):
         config = NGINX_CONFIG.format(
             temporary_paths="".join(f"{kind}_temp_path {kind};" for kind in kinds),
             socket=path,
-            location=location.replace("127.0.0.1:7000", address),
+            location=location.replace("shop_grpc", address),
         )
         Path(folder, "nginx.conf").write_text(config)
 
