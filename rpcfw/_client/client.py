@@ -57,7 +57,7 @@ from rpcfw.balancer import Balancer, PowerOfTwo
 from rpcfw.crash_points import around_attempts
 from rpcfw.middleware.retry import Retry, retries_in_stack
 from rpcfw.registry import Registration, Registry, is_registry_url, open_registry
-from rpcfw.registry.opening import BUILT_IN, near_scheme, registry_schemes
+from rpcfw.registry.opening import BUILT_IN, CLIENT_OPENERS, near_scheme, registry_schemes
 from rpcfw.router import ToLeader
 from rpcfw.transport import Transport, default_transports
 
@@ -391,7 +391,8 @@ class Client(ReplicationAware, PinAware):
                 f"{urls[0]!r} is a registry and cannot be combined with other endpoints or registries"
             )
         if urls:
-            self._own_registry = open_registry(self._extract_keepalive_options(urls[0]))
+            url = self._extract_keepalive_options(urls[0])
+            self._own_registry = open_registry(url, openers=CLIENT_OPENERS)
             check_static_url(urls[0])
             return self._own_registry
         if not source:
@@ -530,6 +531,7 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
     Args:
         servers: the endpoints of servers that provide the same services, or a single registry as a URL or an object.
             The client closes a registry that it opened from a URL, but not one passed as an object.
+            With a URL such as `rpcfw://host:port/name`, the client calls whichever server holds that name.
         timeout_s: the timeout for unary calls, unless the interface or the caller sets one. None disables it.
         balancer: selects the node for each call. Defaults to `PowerOfTwo`.
         middleware: wraps every call. The first middleware is the outermost. Retries happen after the last middleware,

@@ -17,6 +17,7 @@ from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint, is_loopback
 from rpcfw._core.interface import ServiceSpec
 from rpcfw._core.runtime.clock import wall_clock
 from rpcfw._core.text.logs import get_logger
+from rpcfw._server.server import Server
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.registry.refusal import RefusedRegistration
@@ -173,6 +174,8 @@ class ServiceRegistration:
         except asyncio.CancelledError:
             task.cancel()
             raise
+        if isinstance(self._server, Server):
+            self._server._forget_hook(self.leave)
         if self._owns_registry:
             await self._registry.close()
 

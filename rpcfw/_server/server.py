@@ -478,6 +478,11 @@ class Server:
         """
         self._drain.before.append(leave)
 
+    def _forget_hook(self, leave: Callable[[], Awaitable[None]]) -> None:
+        """Undo `before_drain`, so that the server does not keep a binding or registration that has ended."""
+        with contextlib.suppress(ValueError):
+            self._drain.before.remove(leave)
+
     async def drain(self, grace_s: float | None = None) -> None:
         """Shut down gracefully: stop listening, ask clients to disconnect, and wait for calls to finish.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from types import MappingProxyType
 from urllib.parse import unquote
 
@@ -11,11 +12,14 @@ from rpcfw.registry.remote import TIMEOUT_S, seconds, split_options
 
 _TLS = frozenset({"ca", "cert", "key", "hostname"})
 _OPTIONS = _TLS | {"tls", "timeout_s"}
+_PATH = re.compile(r"^([^/?#]*//[^/?#]*/)([^?]*)")
 
 
 def endpoints_of(url: str) -> tuple[list[Endpoint], str, float]:
     """Parse a registry URL into `(endpoints, name, timeout_s)`. Raises `ValueError` if the URL is invalid."""
-    parts, options = split_options(url, "rpcfw", _OPTIONS)
+    # A `#` in the path belongs to the name. As a fragment, it would be dropped with the rest of the URL.
+    escaped = _PATH.sub(lambda found: found[1] + found[2].replace("#", "%23"), url)
+    parts, options = split_options(escaped, "rpcfw", _OPTIONS)
     if "@" in parts.netloc:
         raise ValueError("a registry URL cannot contain a user name; authenticate with TLS (ca, cert, key)")
     if options.get("tls", "1") not in ("0", "1"):

@@ -12,6 +12,7 @@ import itertools
 
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.interface import Claim
+from rpcfw.naming.tenure import Tenure
 from rpcfw.registry import Registration
 
 SHARD_SIZE = 16
@@ -28,9 +29,10 @@ class DesiredEntry:
     Attributes:
         registration: the server to register, or to bind `name` to.
         name: the name of a binding, or empty for a registration.
-        replace: whether the name may be taken from another process.
+        replace: whether entering the binding may take the name from another process.
         number: the sequence number of the change that added this entry.
         lost: the reason why this process no longer owns the name, or an empty string while the name is bound.
+        tenure: how long the registries have certainly kept the name.
     """
 
     registration: Registration
@@ -38,6 +40,7 @@ class DesiredEntry:
     replace: bool = False
     number: int = 0
     lost: str = ""
+    tenure: Tenure = dataclasses.field(default_factory=Tenure, repr=False)
 
     @property
     def what(self) -> EntryId:
@@ -59,14 +62,15 @@ class Shard:
     number: int = 0
     held: dict[EntryId, list[DesiredEntry]] = dataclasses.field(default_factory=dict)
 
-    def to_request(self) -> tuple[list[str], list[Claim]]:
-        """Return the registrations and names in the format that `NameService.register` expects."""
+    def to_request(self, registry: str = "", now: float = 0.0) -> tuple[list[str], list[Claim]]:
+        """Return the registrations and names to send to a registry now, as `NameService.register` expects them."""
         registrations, claims = [], []
         for stack in self.held.values():
             entry = stack[-1]
             text = entry.registration.to_json().decode()
             if entry.name:
-                claims.append(Claim(entry.name, entry.number, text, entry.replace))
+                replace = entry.replace and entry.tenure.may_replace(registry, now)
+                claims.append(Claim(entry.name, entry.number, text, replace))
             else:
                 registrations.append(text)
         return registrations, claims
@@ -130,6 +134,11 @@ class DesiredState:
         if what in self._shard_of:
             for entry in self._remove_key(what):
                 entry.lost = message
+
+    def published(self, what: EntryId) -> DesiredEntry | None:
+        """Return the entry that takes precedence for a name or server, if there is any."""
+        shard = self._shard_of.get(what)
+        return None if shard is None else shard.held[what][-1]
 
     def clear(self) -> None:
         """Remove all entries."""

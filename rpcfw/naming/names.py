@@ -1,15 +1,14 @@
 """Names for individual servers: `bind`, `rebind`, `unbind`, `lookup` and `names`, modelled on `java.rmi.Naming`.
 
 A name refers to one service at one endpoint, whereas any number of servers can register the same service. A name lasts
-as long as the lease of the process that bound it. A stub from `lookup` stays connected to its server after a `rebind`.
+as long as the lease of the process that bound it. A stub from `lookup` stays connected to its server after a `rebind`,
+whereas a client from `rpcfw.connect` follows the name.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import difflib
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
@@ -23,24 +22,20 @@ from rpcfw._server.server import Server
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.address import endpoints_of
 from rpcfw.naming.desired_state import DesiredEntry
-from rpcfw.naming.interface import Answer, Bound
-from rpcfw.naming.limits import MAX_NAME, check_words
+from rpcfw.naming.queries import all_holders, find_holder, not_found_error, open_name
 from rpcfw.naming.registry import NamingRegistry
-from rpcfw.registry.registration import Registration, from_network
+from rpcfw.registry.registration import Registration
 from rpcfw.transport import Transport
 
 S = TypeVar("S")
-
-_POLL_S = 0.25
-"""The polling interval for name lookups while a newly started registry may still have incomplete data."""
-_MAX_SUGGESTIONS = 3
 
 
 @async_only("naming.bind", "naming.rebind")
 class Binding:
     """An async context manager that binds a name to a server. Create it with `bind` or `rebind`.
 
-    The name is unbound when the block exits, or when the server starts a graceful shutdown.
+    The name is unbound when the block exits, or when the server starts a graceful shutdown. After a pause or a restart
+    of the registry, the server only gets the name back if it is free. A name is not a lock, because `lost` can be late.
 
     Attributes:
         name: the bound name.
@@ -55,7 +50,7 @@ class Binding:
         advertise: str | Endpoint | None,
         replace: bool,
     ) -> None:
-        self._registry, self.name = _open_registry(url)
+        self._registry, self.name = open_name(url)
         self._target = target
         self._spec = spec_of(interface) if interface is not None else None
         self._advertise = advertise
@@ -66,7 +61,7 @@ class Binding:
 
     @property
     def lost(self) -> str:
-        """A message explaining why the name is no longer bound to this server, or an empty string if it still is."""
+        """Why this server has lost the name for good, or an empty string if no registry has said so yet."""
         return self._held.lost if self._held is not None else ""
 
     async def __aenter__(self) -> Self:
@@ -77,6 +72,7 @@ class Binding:
             self._held = await stack.enter_async_context(bound)
             if isinstance(self._target, Server):
                 self._target.before_drain(self.leave)
+                stack.callback(self._target._forget_hook, self.leave)
             self._stack = stack.pop_all()
         return self
 
@@ -161,10 +157,10 @@ async def unbind(url: str) -> None:
     Raises:
         RpcError: with code NOT_FOUND if the name is not bound, or UNAVAILABLE if no registry is reachable.
     """
-    registry, name = _open_registry(url)
+    registry, name = open_name(url)
     async with _closing(registry):
         if not any(await registry.ask(lambda asked: asked.unbind(name))):
-            raise await _not_found(registry, name, settling_s=0.0)
+            raise await not_found_error(registry, name, settling_s=0.0)
 
 
 async def names(url: str) -> dict[str, Registration]:
@@ -175,23 +171,29 @@ async def names(url: str) -> dict[str, Registration]:
     """
     registry = NamingRegistry.from_url(url)
     async with _closing(registry):
-        return await _names(registry)
+        return await all_holders(registry)
 
 
 @async_only("naming.lookup")
 class _Lookup(Generic[S]):
-    """The context manager that `lookup` returns. It only wraps another, so that a plain `with` gets a hint."""
+    """The context manager that `lookup` returns. A generator would close the client when it is garbage collected."""
 
-    def __init__(self, inner: contextlib.AbstractAsyncContextManager[S]) -> None:
-        self._inner = inner
+    def __init__(self, connect: Callable[[], Awaitable[Client]], interface: Callable[..., S]) -> None:
+        self._connect = connect
+        self._interface = interface
+        self._stack = contextlib.AsyncExitStack()
 
     async def __aenter__(self) -> S:
-        return await self._inner.__aenter__()
+        async with contextlib.AsyncExitStack() as stack:
+            client = await stack.enter_async_context(await self._connect())
+            stub = client.stub(self._interface)
+            self._stack = stack.pop_all()
+        return stub
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._inner.__aexit__(kind, error, trace)
+        await self._stack.aclose()
 
 
 def lookup(  # noqa: PLR0913  # the arguments of a client
@@ -229,29 +231,27 @@ def lookup(  # noqa: PLR0913  # the arguments of a client
         ```
     """
 
-    @contextlib.asynccontextmanager
-    async def connected() -> AsyncIterator[S]:
-        async with Client(
+    async def connect() -> Client:
+        return Client(
             [await locate(url, interface, transports)],
             timeout_s=timeout_s,
             middleware=middleware,
             options=options,
             transports=transports,
             callback_middleware=callback_middleware,
-        ) as client:
-            yield client.stub(interface)
+        )
 
-    return _Lookup(connected())
+    return _Lookup(connect, interface)
 
 
 async def locate(
     url: str, interface: Callable[..., object], transports: Mapping[str, Transport] | None
 ) -> Endpoint:
     """Return the endpoint that a name is bound to. Raises the errors of `lookup`."""
-    registry, name = _open_registry(url, transports)
+    registry, name = open_name(url, transports)
     async with _closing(registry):
         _, _, registry_timeout_s = endpoints_of(url)
-        found = await _find(registry, name, registry_timeout_s)
+        found = await find_holder(registry, name, registry_timeout_s)
     spec = spec_of(interface)
     if found.service != spec.name:
         raise RpcError(
@@ -263,72 +263,12 @@ async def locate(
     return found.endpoint
 
 
-def _open_registry(url: str, transports: Mapping[str, Transport] | None = None) -> tuple[NamingRegistry, str]:
-    endpoints, name, timeout_s = endpoints_of(url)
-    if not name:
-        raise ValueError(
-            f"{url!r} has no name in its path; expected a URL such as rpcfw://10.0.0.5:7400/orders"
-        )
-    try:
-        check_words("name", [name], MAX_NAME)
-    except RpcError as error:
-        raise ValueError(f"{url!r}: {error.message}") from None
-    return NamingRegistry(endpoints, timeout_s=timeout_s, transports=transports), name
-
-
 @contextlib.asynccontextmanager
 async def _closing(registry: NamingRegistry) -> AsyncIterator[None]:
     try:
         yield
     finally:
         await registry.close()
-
-
-async def _find(registry: NamingRegistry, name: str, timeout_s: float) -> Registration:
-    """Return the server that a name is bound to. After a registry restart, wait for the name to be bound again."""
-    loop = asyncio.get_running_loop()
-    ends_at = loop.time() + timeout_s
-    while True:
-        answers: list[Answer] = await registry.ask(lambda asked: asked.find(name))
-        found = [answer.bound for answer in answers if answer.bound is not None]
-        if found:
-            # Independent registries can disagree after a `rebind`. The most recent binding wins.
-            return _read(min(found, key=lambda bound: bound.age_s))
-        settling_s = max(answer.settling_s for answer in answers)
-        if not settling_s or loop.time() + _POLL_S >= ends_at:
-            raise await _not_found(registry, name, settling_s)
-        await asyncio.sleep(_POLL_S)
-
-
-async def _not_found(registry: NamingRegistry, name: str, settling_s: float) -> RpcError:
-    there = await _names(registry)
-    folded = {known.casefold(): known for known in there}
-    near = [folded[known] for known in difflib.get_close_matches(name.casefold(), folded, _MAX_SUGGESTIONS)]
-    hint = f"; did you mean {', '.join(map(repr, near))}?" if near else ""
-    if not there:
-        hint = "; the registry has no bound names"
-    if settling_s:
-        hint += (
-            f" (the registry has just started, so its data may be incomplete for another {settling_s:.0f} s)"
-        )
-    return RpcError(Code.NOT_FOUND, f"{name!r} is not bound{hint}", {"near": near}, executed=True)
-
-
-async def _names(registry: NamingRegistry) -> dict[str, Registration]:
-    newest: dict[str, Bound] = {}
-    for bound in [bound for answer in await registry.ask(lambda asked: asked.names()) for bound in answer]:
-        if bound.name not in newest or bound.age_s < newest[bound.name].age_s:
-            newest[bound.name] = bound
-    return {name: _read(newest[name]) for name in sorted(newest)}
-
-
-def _read(bound: Bound) -> Registration:
-    try:
-        return from_network(bound.registration)
-    except ValueError as error:
-        raise RpcError(
-            Code.INTERNAL, f"the registry has an invalid registration for {bound.name!r}: {error}"
-        ) from None
 
 
 def _select_service(server: Server, spec: ServiceSpec | None) -> ServiceSpec:

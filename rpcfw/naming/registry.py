@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import math
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -23,20 +24,22 @@ from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.address import endpoints_of
 from rpcfw.naming.desired_state import DesiredEntry, DesiredState
-from rpcfw.naming.interface import NameService, Refusal
+from rpcfw.naming.interface import TAKEN_ADVICE, NameService, Refusal
 from rpcfw.naming.replica import RegistryReplica
 from rpcfw.naming.view import Entries, EntryChanges, View
 from rpcfw.registry import Registration
 from rpcfw.registry.lease_keeper import LEAVING_S
 from rpcfw.registry.remote import TIMEOUT_S, Problems, bytes_of
 from rpcfw.registry.snapshots import SnapshotHub
-from rpcfw.transport import Transport
+from rpcfw.transport import TlsTransport, Transport, default_transports
 
 log = get_logger("rpcfw.registry")
 T = TypeVar("T")
 
 _WAIT_FOR_OTHERS_S = 0.3
 """How long to wait for the other registries after the first has answered."""
+_RIVAL_LEASES = 2
+"""A name that is still taken after this many leases belongs to a running server, and not to a dead one."""
 # With these options, a silent registry is detected in 5 s, which is half of a default lease. A restarted one is tried
 # at least every 0.5 s, so that servers register again quickly. Registry calls do not need the latency of busy polling.
 _OPTIONS = ConnectionOptions(
@@ -97,6 +100,9 @@ class NamingRegistry:
             raise ValueError("at least one registry endpoint is required, such as tcp://127.0.0.1:7400")
         self.problem = ""
         self._timeout_s = timeout_s
+        self._endpoints = endpoints
+        self._transports = transports
+        self._query_clients: dict[str, Client] = {}  # by address
         rng = rng or new_rng()
         self._desired = DesiredState(f"{rng.getrandbits(128):032x}")
         self._notifier = Notifier()
@@ -107,20 +113,25 @@ class NamingRegistry:
         self._problems = Problems(lambda first: None)
         self._replicas = [
             RegistryReplica(
-                address,
-                # `middleware=[]` disables the default `Retry`. The replica retries its own requests.
-                Client(
-                    [endpoint], timeout_s=timeout_s, middleware=[], options=_OPTIONS, transports=transports
-                ),
-                self._desired,
-                self,
-                rng,
+                address, self._new_client(address, _OPTIONS, transports), self._desired, self, rng
             )
-            for address, endpoint in endpoints.items()
+            for address in endpoints
         ]
-        for replica in self._replicas:
-            # Mark the client as internal, so that it emits no `ResourceWarning` if it is never closed.
-            replica.client.is_callers = False
+
+    def _new_client(
+        self, address: str, options: ConnectionOptions, transports: Mapping[str, Transport] | None
+    ) -> Client:
+        # `middleware=[]` disables the default `Retry`. A replica retries its own requests.
+        client = Client(
+            [self._endpoints[address]],
+            timeout_s=self._timeout_s,
+            middleware=[],
+            options=options,
+            transports=transports,
+        )
+        # Mark the client as internal, so that it emits no `ResourceWarning` if it is never closed.
+        client.is_callers = False
+        return client
 
     @classmethod
     def from_url(cls, url: str) -> NamingRegistry:
@@ -135,7 +146,7 @@ class NamingRegistry:
         if name:
             raise ValueError(
                 f"{url!r} is not a registry URL because it has a path; remove the path, "
-                "or use `rpcfw.naming.lookup(url, Interface)` to connect to a named server "
+                "or pass it to `rpcfw.connect` or `rpcfw.naming.lookup` to call a named server "
                 "(`rpcfw.blocking.lookup` without asyncio)"
             )
         return cls(endpoints, timeout_s=timeout_s)
@@ -176,7 +187,7 @@ class NamingRegistry:
             await self._until_confirmed()
         for service in [*self._views]:
             self._drop_view(service)
-        await asyncio.gather(*(replica.close() for replica in self._replicas))
+        await asyncio.gather(*(each.close() for each in (*self._replicas, *self._query_clients.values())))
         self._notifier.notify()
 
     # ------------------------------------------------------------------------------------------------ names
@@ -208,7 +219,8 @@ class NamingRegistry:
         # Skip the registries that are known to be down. If all are, try them anyway.
         replicas = [replica for replica in self._replicas if not replica.problem] or self._replicas
         asking: dict[asyncio.Future[T], RegistryReplica] = {
-            asyncio.ensure_future(question(replica.stub)): replica for replica in replicas
+            asyncio.ensure_future(question(self._query_stub(replica.address))): replica
+            for replica in replicas
         }
         try:
             answers: list[T] = []
@@ -235,6 +247,21 @@ class NamingRegistry:
             raise RpcError(Code.UNAVAILABLE, "; ".join(errors), executed=False)
         return answers
 
+    def _query_stub(self, address: str) -> NameService:
+        """Return a stub for queries. A session gives up early and reconnects, but a query has only one attempt."""
+        if address not in self._query_clients:
+            options = dataclasses.replace(
+                _OPTIONS,
+                attempt_s=None,
+                handshake_timeout_s=self._timeout_s,
+                keepalive_timeout_s=max(_OPTIONS.keepalive_timeout_s, self._timeout_s),
+            )
+            # A stalled registry's kernel accepts a TCP connection, but only the registry completes a TLS handshake.
+            tls = TlsTransport(connect_timeout_s=self._timeout_s)
+            transports = self._transports or {**default_transports(), "tls": tls}
+            self._query_clients[address] = self._new_client(address, options, transports)
+        return self._query_clients[address].stub(NameService)
+
     # ------------------------------------------------------------------------------------- the desired state
 
     @contextlib.asynccontextmanager
@@ -255,10 +282,14 @@ class NamingRegistry:
         self._desired_changed()
         try:
             await self._until_accepted(entry)
-        except BaseException:
+        except BaseException as error:
             if self._desired.drop(entry):
                 self._desired_changed()
+                if isinstance(error, RpcError) and error.code is Code.ALREADY_EXISTS:
+                    await self._until_confirmed()  # another registry may have accepted the name
             raise
+        lease_s = min(replica.lease_s for replica in self._replicas)
+        entry.tenure.begin(asyncio.get_running_loop().time(), lease_s)
         try:
             yield
         finally:
@@ -399,7 +430,35 @@ class NamingRegistry:
             for service, view in self._views.items():
                 view.disconnected(replica.address, trusted_until)
                 self._publish(service)
+        self._end_taken_bindings(replica)
         self._notifier.notify()
+
+    def _end_taken_bindings(self, replica: RegistryReplica) -> None:
+        """End the bindings whose names a registry has given to other servers while it had no lease for them."""
+        for what in replica.refused_since:
+            refusal, entry = replica.refused[what], self._desired.published(what)
+            # `_until_accepted` reports the refusal of a binding that is being entered.
+            if entry is None or not entry.tenure.has_begun or replica.confirmed < entry.number:
+                continue
+            if refusal.code == Code.ALREADY_EXISTS and self._must_yield(entry, replica):
+                fact = refusal.message.removesuffix(TAKEN_ADVICE)
+                message = f"{fact}, which took it while {replica.url} had no lease for this server"
+                self.name_lost(dataclasses.replace(refusal, message=message))
+
+    def _must_yield(self, entry: DesiredEntry, refusing: RegistryReplica) -> bool:
+        """Return whether to give up a name that one registry has bound to another server."""
+        now = asyncio.get_running_loop().time()
+        keeping = [
+            replica.address
+            for replica in self._replicas
+            if entry.what not in replica.refused and entry.tenure.is_kept_by(replica.address, now)
+        ]
+        if not keeping:
+            return True
+        # Independent registries disagree. If the rival is running, it sees the same conflict, and only one must yield.
+        # So the server that has the registry with the lowest address waits longer.
+        leases = _RIVAL_LEASES if refusing.address < min(keeping) else 2 * _RIVAL_LEASES
+        return now - refusing.refused_since[entry.what] > leases * refusing.lease_s
 
     def name_lost(self, refusal: Refusal) -> None:
         """Log and remove a name binding that another process has replaced or removed. Called by `RegistryReplica`."""

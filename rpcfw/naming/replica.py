@@ -86,6 +86,7 @@ class RegistryReplica:
         problem: the reason why no session is open. Empty during a session and before the first failed attempt.
         confirmed: the version of the desired state that the registry has confirmed, or `_UNCONFIRMED`.
         refused: the registrations and names that the registry rejected.
+        refused_since: the loop time from which each of those has been rejected in the current session.
         lease_s: the lease duration in seconds.
     """
 
@@ -105,6 +106,7 @@ class RegistryReplica:
         self.problem = ""
         self.confirmed = _UNCONFIRMED
         self.refused: dict[EntryId, Refusal] = {}
+        self.refused_since: dict[EntryId, float] = {}
         self.lease_s = LEASE_S
         self._faults: dict[str, str] = {}
         """Error messages by task: the service name for a watch, or `_LEASE_TASK`."""
@@ -217,6 +219,7 @@ class RegistryReplica:
         self.is_up = False
         self.problem = reason
         self.confirmed = _UNCONFIRMED
+        self.refused_since.clear()
         self._faults.clear()
         self._unavailable_tasks.clear()
         self._observer.status_changed(self)
@@ -292,7 +295,7 @@ class RegistryReplica:
 
     async def _register_shard(self, shard: Shard) -> None:
         number = shard.number
-        registrations, claims = shard.to_request()
+        registrations, claims = shard.to_request(self.address, asyncio.get_running_loop().time())
         try:
             granted = await self.stub.register(shard.lease, number, registrations, claims)
         except RpcError as error:
@@ -317,11 +320,15 @@ class RegistryReplica:
             self._report_refusals()
 
     async def _renew_shard(self, shard: Shard) -> None:
+        sent_at = asyncio.get_running_loop().time()
+        bindings = [stack[-1] for stack in shard.held.values() if stack[-1].name]
         granted = await self.stub.renew(shard.lease, self._accepted[shard])
         if granted is None:  # the registry does not know the lease: register again
             self.confirmed = _UNCONFIRMED
-        else:
-            self._record_grant(shard, granted)
+            return
+        self._record_grant(shard, granted)
+        for entry in bindings:
+            entry.tenure.record_renewal(self.address, sent_at, self.lease_s)
 
     def _record_grant(self, shard: Shard, granted: Granted) -> None:
         self.lease_s = _plausible(granted.lease_s, at_least_s=_MIN_LEASE_S, default_s=LEASE_S)
@@ -336,6 +343,8 @@ class RegistryReplica:
     def _report_refusals(self) -> None:
         refusals = [refusal for refusals in self._refusals.values() for refusal in refusals]
         self.refused = {(refusal.is_name, refusal.what): refusal for refusal in refusals}
+        now = asyncio.get_running_loop().time()
+        self.refused_since = {what: self.refused_since.get(what, now) for what in self.refused}
         # A name conflict is an error for the caller of `bind`. Only a full registry counts as a fault.
         full = [refusal.message for refusal in refusals if refusal.code == Code.RESOURCE_EXHAUSTED]
         self._set_fault(_LEASE_TASK, f"the registry {self.url}: {full[0]}" if full else "")

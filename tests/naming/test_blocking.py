@@ -1,6 +1,7 @@
 """Names without asyncio."""
 
 import contextlib
+import gc
 import inspect
 import subprocess
 import sys
@@ -176,3 +177,20 @@ def test_a_dispatcher_follows_named_workers_in_other_processes():
         wait_for_labels("second")  # whose name has outlasted the same lease
         start(WORKER, "a", "third")
         wait_for_labels("third", "second")
+
+
+def test_a_stub_outlives_the_exit_stack_of_its_lookup(url):
+    with blocking.serve(Worker("one")) as server, blocking.bind(f"{url}/worker", server):
+        worker = contextlib.ExitStack().enter_context(blocking.lookup(f"{url}/worker", Worker))
+        gc.collect()
+        assert worker.label() == "one"
+        with pytest.warns(ResourceWarning, match="unclosed"):  # noqa: PT031
+            del worker
+            gc.collect()
+
+
+def test_a_client_follows_a_name_to_a_restarted_server(url):
+    with blocking.connect(f"{url}/worker", wait_for_ready=True, timeout_s=60) as client:
+        for label in ("first", "second"):
+            with blocking.serve(Worker(label)) as server, blocking.bind(f"{url}/worker", server):
+                assert client.stub(Worker).label() == label

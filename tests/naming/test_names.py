@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -72,7 +74,7 @@ async def test_an_unknown_name_is_not_found_and_similar_names_are_suggested(url:
     await refuses(
         naming.lookup(f"{url}/orders", Shop),
         Code.NOT_FOUND,
-        "'orders' is not bound; the registry has no bound names$",
+        "'orders' is not bound; the registry has no bound names .*`with` block",
     )
     async with (
         rpcfw.serve(Shop()) as server,
@@ -82,8 +84,68 @@ async def test_an_unknown_name_is_not_found_and_similar_names_are_suggested(url:
         with pytest.raises(RpcError) as caught:
             async with naming.lookup(f"{url}/shop%20order", Shop):
                 pass
-        assert caught.value.message == "'shop order' is not bound; did you mean 'Shop orders'?"
+        assert caught.value.message == (
+            "'shop order' is not bound; did you mean 'Shop orders'? "
+            "(`bind` and `rebind` only take effect in a `with` block)"
+        )
         assert caught.value.details == {"near": ["Shop orders"]}
+
+
+async def test_a_hash_sign_is_part_of_a_name(url: str) -> None:
+    async with (
+        rpcfw.serve(Shop("one")) as one,
+        rpcfw.serve(Shop("two")) as two,
+        naming.bind(f"{url}/oven#1?timeout_s=9", one),
+        naming.bind(f"{url}/oven#2", two),
+        naming.lookup(f"{url}/oven%231", Shop) as oven,
+    ):
+        assert [*await naming.names(url)] == ["oven#1", "oven#2"]
+        assert await oven.who() == "one"
+
+
+async def test_a_stub_outlives_a_lookup_that_is_collected(url: str) -> None:
+    async with rpcfw.serve(Shop()) as server, naming.bind(f"{url}/orders", server):
+        lookup = naming.lookup(f"{url}/orders", Shop)
+        orders = await lookup.__aenter__()
+        closing = lookup._stack  # only to clean up
+        del lookup
+        for _ in range(3):
+            gc.collect()
+            assert await orders.who() == "shop"
+        await closing.aclose()
+
+
+async def test_a_server_forgets_bindings_and_registrations_that_have_ended(url: str) -> None:
+    async with rpcfw.serve(Shop()) as server:
+        async with (
+            naming.bind(f"{url}/orders", server) as binding,
+            rpcfw.register(server, url) as registration,
+        ):
+            ended = [weakref.ref(binding), weakref.ref(registration)]
+        del binding, registration
+        await asyncio.sleep(0)
+        gc.collect()
+        assert [each() for each in ended] == [None, None]
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_a_query_waits_for_a_stalled_registry_until_its_timeout(is_connected: bool) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        host = simulation.host("names", serve_names)
+        await asyncio.sleep(1)
+        registry = NamingRegistry.from_url("rpcfw://names?timeout_s=30")
+        if is_connected:
+            await registry.services()
+        host.pause()
+        asyncio.get_running_loop().call_later(25, host.resume)
+        assert await registry.services() == frozenset()
+        host.pause()
+        async with refused(Code.UNAVAILABLE, "the registry rpcfw://names:7400"):
+            await asyncio.wait_for(registry.services(), 31)
+        host.resume()
+        await registry.close()
+
+    simulate(scenario, seed=1)
 
 
 async def test_a_name_of_another_service_is_rejected_with_both(url: str) -> None:

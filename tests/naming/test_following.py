@@ -1,0 +1,151 @@
+"""`connect("rpcfw://host:port/name")` calls whichever server holds the name."""
+
+import asyncio
+
+import pytest
+
+import rpcfw
+from rpcfw import Code, RpcError, naming
+from rpcfw.registry import open_registry
+from tests.naming.places import QUIET, Shop, Stock
+from tests.naming.test_holders import LEASE_S, at_site, every_kind
+
+# Lost names and unreachable registries are logged.
+pytestmark = [pytest.mark.scenarios, pytest.mark.usefixtures("caplog")]
+
+
+@rpcfw.service("shop.Till")
+class Till:
+    def __init__(self):
+        self.runs = 0
+
+    async def pay(self, seconds: float) -> None:
+        self.runs += 1
+        await asyncio.sleep(seconds)
+
+
+async def start(site, host, *services, how=naming.bind):
+    async def main(_):
+        async with (
+            rpcfw.serve(*services, listen=f"tcp://{host}:7000", limits=QUIET) as server,
+            how(f"{site.url}/oven", server, type(services[0])),
+        ):
+            await server.wait_closed()
+
+    started = site.simulation.host(host, main)
+    await asyncio.sleep(0.5)
+    return started
+
+
+@every_kind
+def test_a_client_follows_a_restart_and_a_rebind(kind):
+    async def scenario(site):
+        await site.start("first", naming.bind)
+        async with rpcfw.connect(f"{site.url}/oven") as client:
+            shop = client.stub(Shop)
+            assert await shop.who() == "first"
+            await site.drain("first")
+            waiting = asyncio.ensure_future(shop.who())
+            await asyncio.sleep(1)
+            await site.start("second", naming.bind)
+            assert await waiting == "second"
+            await site.start("third", naming.rebind)
+            await asyncio.sleep(1.5)
+            assert await shop.who() == "third"
+
+    at_site(kind, scenario)
+
+
+@every_kind
+@pytest.mark.parametrize("fault", ["crash", "partition"])
+def test_no_call_fails_or_waits_during_and_after_an_outage_of_the_registry(kind, fault):
+    async def scenario(site):
+        simulation = site.simulation
+        await site.start("only", naming.bind)
+
+        async def outage():
+            for registry in site.registries:
+                if fault == "crash":
+                    await simulation.crash(registry)
+                else:
+                    simulation.partition(registry, ["only", "caller"])
+            await asyncio.sleep(4 * LEASE_S)
+            simulation.heal()
+            for registry in site.registries if fault == "crash" else ():
+                await simulation.restart(registry)
+            await asyncio.sleep(3 * LEASE_S)
+
+        async def call_until(ended):
+            async with rpcfw.connect(f"{site.url}/oven", retry=None) as client:
+                await client.stub(Shop).who()
+                while not ended.is_set():
+                    assert await asyncio.wait_for(client.stub(Shop).who(), 0.1) == "only"
+                    await asyncio.sleep(0.05)
+
+        ended = asyncio.Event()
+        calling = simulation.host("caller").call(lambda: call_until(ended))
+        await asyncio.sleep(1)
+        await outage()
+        ended.set()
+        await calling
+
+    at_site(kind, scenario)
+
+
+def test_a_call_that_may_have_run_is_not_sent_to_the_next_holder():
+    async def scenario(site):
+        old, new = Till(), Till()
+        host = await start(site, "old", old)
+        async with rpcfw.connect(f"{site.url}/oven", timeout_s=60) as client:
+            paying = asyncio.ensure_future(client.stub(Till).pay(30))
+            await start(site, "new", new, how=naming.rebind)
+            host.crash()
+            with pytest.raises(RpcError) as caught:
+                await paying
+            assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, None)
+            await client.stub(Till).pay(0)
+        assert (old.runs, new.runs) == (1, 1)
+
+    at_site("one", scenario)
+
+
+def test_a_running_call_finishes_on_the_server_that_has_lost_the_name():
+    async def scenario(site):
+        await start(site, "old", Till())
+        async with rpcfw.connect(f"{site.url}/oven") as client:
+            paying = asyncio.ensure_future(client.stub(Till).pay(8))
+            await asyncio.sleep(1)
+            await start(site, "new", Till(), how=naming.rebind)
+            await paying
+
+    at_site("one", scenario)
+
+
+def test_a_server_that_has_no_name_any_more_gets_no_calls():
+    async def scenario(site):
+        await site.start("only", naming.bind)
+        async with rpcfw.connect(f"{site.url}/oven") as client:
+            await client.stub(Shop).who()
+            await naming.unbind(f"{site.url}/oven")
+            await asyncio.sleep(1.5)
+            with pytest.raises(RpcError, match="'oven' is not bound") as caught:
+                await client.stub(Shop).who()
+            assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, False)
+
+    at_site("one", scenario)
+
+
+def test_every_service_of_the_holder_can_be_called_and_a_typo_is_explained():
+    async def scenario(site):
+        await start(site, "only", Shop("only"), Stock())
+        async with rpcfw.connect(f"{site.url}/oven") as client, rpcfw.connect(f"{site.url}/ovne") as lost:
+            assert (await client.stub(Shop).who(), await client.stub(Stock).left()) == ("only", 3)
+            with pytest.raises(RpcError, match="did you mean 'oven'"):
+                await lost.stub(Shop).who()
+
+    at_site("one", scenario)
+
+
+def test_a_name_is_not_a_registry_for_servers():
+    with pytest.raises(ValueError, match="is not a registry URL because it has a path"):
+        open_registry("rpcfw://127.0.0.1:7400/oven")
