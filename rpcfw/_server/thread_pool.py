@@ -26,23 +26,29 @@ class Job:
         waiter: Completes when the job has finished. If the call is cancelled first, `offload.py` replaces this
             future, so that it can still wait for the thread.
         is_skipped: Set this to skip the function unless it has started.
+        has_started: Whether a thread has taken the job.
+        has_returned: Whether the function has ended. Unlike `is_finished`, this does not depend on the event loop.
         error: The exception that the function has raised.
     """
 
-    __slots__ = ("_work", "error", "is_finished", "is_skipped", "result", "waiter")
+    __slots__ = ("__weakref__", "_work", "error", "has_returned", "has_started", "is_finished", "is_skipped", "result",
+                 "waiter")  # fmt: skip
 
     def __init__(self, work: Callable[[], Any], waiter: asyncio.Future[None]) -> None:
         self._work, self.waiter = work, waiter
-        self.is_finished = self.is_skipped = False
+        self.has_started = self.has_returned = self.is_finished = self.is_skipped = False
         self.result: Any = None
         self.error: BaseException | None = None
 
     def call(self) -> Any:
         """Return the function's result. Exceptions that asyncio treats specially, such as SystemExit, are converted."""
+        self.has_started = True
         try:
             return None if self.is_skipped else self._work()
         except EXITS as error:
             raise ordinary(error) from error
+        finally:
+            self.has_returned = True
 
     def run(self) -> None:
         """Call the function, and keep its outcome."""
@@ -68,6 +74,7 @@ class ThreadPool(ThreadPoolExecutor):
 
     Attributes:
         loop: The loop that may call `start`, or None.
+        has_warned: Whether the log has said that the pool is too small.
     """
 
     # A runner is an ordinary work item that runs jobs until none is left. A spare is a runner that has been submitted
@@ -77,6 +84,7 @@ class ThreadPool(ThreadPoolExecutor):
     def __init__(self, size: int | None, name: str, loop: asyncio.AbstractEventLoop | None) -> None:
         super().__init__(size, thread_name_prefix=name)
         self.loop = loop
+        self.has_warned = False
         self._queued = collections.deque[Job]()
         self._finished = collections.deque[Job]()
         # The lengths of these two lists are thread-safe counters of the runners that are waiting and running.
@@ -98,6 +106,11 @@ class ThreadPool(ThreadPoolExecutor):
                 # The job is already queued, but must not run after its caller has received this error.
                 job.is_skipped = True
                 raise
+
+    @property
+    def is_full(self) -> bool:
+        """Whether every thread is running a job."""
+        return len(self._runners) >= self._max_workers
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Submit work that is not a job. Until it has finished, runners give way to it after each job."""

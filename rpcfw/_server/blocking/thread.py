@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from rpcfw._core.runtime.greenlets import isolate_greenlet
 from rpcfw._core.runtime.running_loop import running_loop
 from rpcfw._core.runtime.thread_loops import new_server_loop
+from rpcfw._server.stuck_threads import report_delayed_exit
 
 if TYPE_CHECKING:
     from rpcfw._server.server import Server
@@ -198,5 +199,6 @@ def _close_servers_at_exit() -> None:
     def close_all() -> None:
         for thread in list(_running):
             thread.stop(0.0, is_immediate=True)
+        report_delayed_exit()
 
     threading._register_atexit(close_all)  # type: ignore[attr-defined]  # as concurrent.futures does
