@@ -187,7 +187,10 @@ class NamingRegistry:
             await self._until_confirmed()
         for service in [*self._views]:
             self._drop_view(service)
-        await asyncio.gather(*(each.close() for each in (*self._replicas, *self._query_clients.values())))
+        await asyncio.gather(
+            *(replica.close() for replica in self._replicas),
+            *(client.close() for client in self._query_clients.values()),
+        )
         self._notifier.notify()
 
     # ------------------------------------------------------------------------------------------------ names
