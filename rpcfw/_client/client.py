@@ -7,6 +7,7 @@ import contextlib
 import contextvars
 import dataclasses
 import functools
+import importlib
 import random
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -57,7 +58,7 @@ from rpcfw.balancer import Balancer, PowerOfTwo
 from rpcfw.crash_points import around_attempts
 from rpcfw.middleware.retry import Retry, retries_in_stack
 from rpcfw.registry import Registration, Registry, is_registry_url, open_registry
-from rpcfw.registry.opening import BUILT_IN, CLIENT_OPENERS, near_scheme, registry_schemes
+from rpcfw.registry.opening import BUILT_IN, near_scheme, registry_schemes
 from rpcfw.router import ToLeader
 from rpcfw.transport import Transport, default_transports
 
@@ -392,7 +393,7 @@ class Client(ReplicationAware, PinAware):
             )
         if urls:
             url = self._extract_keepalive_options(urls[0])
-            self._own_registry = open_registry(url, openers=CLIENT_OPENERS)
+            self._own_registry = open_registry(url, openers={"rpcfw": self._open_built_in_registry})
             check_static_url(urls[0])
             return self._own_registry
         if not source:
@@ -411,6 +412,14 @@ class Client(ReplicationAware, PinAware):
                     f"supported schemes: {known}"
                 )
         return endpoints
+
+    def _open_built_in_registry(self, url: str) -> Registry:
+        """Open an ``rpcfw://`` URL. Unlike `open_registry`, this accepts a name, which the client then follows."""
+        following = importlib.import_module(
+            "rpcfw.naming.following"
+        )  # a higher layer, like any registry plugin
+        registry: Registry = following.open_for_client(url, self._transports)
+        return registry
 
     def _extract_keepalive_options(self, url: str) -> str:
         """Validate and store the gRPC keepalive options of a registry URL, and return the URL without them."""

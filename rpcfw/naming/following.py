@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from typing import Any
 
 from rpcfw.errors import RpcError
@@ -13,6 +13,7 @@ from rpcfw.naming.queries import POLL_S, current_holder, not_found_error, open_n
 from rpcfw.naming.registry import NamingRegistry
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import wait_until
+from rpcfw.transport import Transport, default_transports
 
 _WATCH_S = 1.0
 """How often a name is looked up while its holder works."""
@@ -20,10 +21,10 @@ _RECOVERY_S = 3.0
 """How long a holder may need to bind its name again, once an unreachable registry is back."""
 
 
-def open_for_client(url: str) -> Any:
+def open_for_client(url: str, transports: Mapping[str, Transport]) -> Any:
     """Open the registry URL that was passed to `connect`. If it has a name, the client follows that name."""
     _, name, _ = endpoints_of(url)
-    return _NameWatch(url) if name else NamingRegistry.from_url(url)
+    return _NameWatch(url, transports) if name else NamingRegistry.from_url(url)
 
 
 class _NameWatch:
@@ -34,20 +35,15 @@ class _NameWatch:
 
     authoritative = True  # a server that has lost the name gets no more calls
 
-    def __init__(self, url: str) -> None:
-        self._registry, self._name = open_name(url)
+    def __init__(self, url: str, transports: Mapping[str, Transport]) -> None:
+        self._registry, self._name = open_name(url, {**default_transports(), **transports})
         self._holder: Registration | None = None
-        self._outage = self._not_bound = ""
+        self.problem = self.empty_list_hint = ""
         self._recovers_at = -math.inf
         self._wakeups: dict[str, asyncio.Event] = {}
 
     def __repr__(self) -> str:
         return f"{self._name!r} in {self._registry!r}"
-
-    @property
-    def problem(self) -> str:
-        """Why the registries cannot answer, or the error for a name that is not bound, or an empty string."""
-        return self._outage or self._not_bound
 
     async def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
         """Yield the holder as a server of `service`, or no server, whenever that changes."""
@@ -57,7 +53,7 @@ class _NameWatch:
         while True:
             wakeup.clear()
             await self._refresh()
-            if not self._outage and (current := self._listing(service)) != listed:
+            if not self.problem and (current := self._listing(service)) != listed:
                 yield (listed := current)
             await asyncio.sleep(POLL_S)
             if listed:
@@ -76,17 +72,18 @@ class _NameWatch:
         loop = asyncio.get_running_loop()
         try:
             holder, settling_s = await current_holder(self._registry, self._name)
-            may_return = self._holder is not None and (settling_s or loop.time() < self._recovers_at)
             if holder is not None:
-                self._holder, self._not_bound = holder, ""
-            elif not may_return and not self._not_bound:  # the error lists all names, so it is only made once
-                self._not_bound = (await not_found_error(self._registry, self._name, 0.0)).message
+                self._holder = holder
+                self.empty_list_hint = f"{self._name!r} is no longer bound"
+            elif not self.empty_list_hint:  # probably a mistake, and the suggestions take a list of all names
+                self.empty_list_hint = (await not_found_error(self._registry, self._name, 0.0)).message
+            elif not settling_s and loop.time() >= self._recovers_at:
                 self._holder = None
         except RpcError as error:
-            self._outage = self._outage or error.message  # each change of the text would be logged
+            self.problem = self.problem or error.message  # each change of the text would be logged
             self._recovers_at = loop.time() + _RECOVERY_S
         else:
-            self._outage = ""
+            self.problem = ""
 
     def _listing(self, service: str) -> frozenset[Registration]:
         holder = self._holder

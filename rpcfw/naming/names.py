@@ -160,7 +160,7 @@ async def unbind(url: str) -> None:
     registry, name = open_name(url)
     async with _closing(registry):
         if not any(await registry.ask(lambda asked: asked.unbind(name))):
-            raise await not_found_error(registry, name, settling_s=0.0)
+            raise await not_found_error(registry, name, settling_s=0.0, advice="")
 
 
 async def names(url: str) -> dict[str, Registration]:

@@ -17,6 +17,7 @@ from rpcfw.transport import Transport
 POLL_S = 0.25
 """How often a name is looked up while it is expected to be bound soon."""
 _MAX_SUGGESTIONS = 3
+_WITH_ADVICE = " (`bind` and `rebind` only take effect in a `with` block)"
 
 
 def open_name(url: str, transports: Mapping[str, Transport] | None = None) -> tuple[NamingRegistry, str]:
@@ -64,7 +65,9 @@ async def all_holders(registry: NamingRegistry) -> dict[str, Registration]:
     return {name: _read(newest[name]) for name in sorted(newest)}
 
 
-async def not_found_error(registry: NamingRegistry, name: str, settling_s: float) -> RpcError:
+async def not_found_error(
+    registry: NamingRegistry, name: str, settling_s: float, advice: str = _WITH_ADVICE
+) -> RpcError:
     """Return the error for a name that is not bound. It suggests similar names."""
     there = await all_holders(registry)
     folded = {known.casefold(): known for known in there}
@@ -76,8 +79,7 @@ async def not_found_error(registry: NamingRegistry, name: str, settling_s: float
         hint += (
             f" (the registry has just started, so its data may be incomplete for another {settling_s:.0f} s)"
         )
-    message = f"{name!r} is not bound{hint} (`bind` and `rebind` only take effect in a `with` block)"
-    return RpcError(Code.NOT_FOUND, message, {"near": near}, executed=True)
+    return RpcError(Code.NOT_FOUND, f"{name!r} is not bound{hint}{advice}", {"near": near}, executed=True)
 
 
 def _read(bound: Bound) -> Registration:

@@ -460,7 +460,8 @@ class NamingRegistry:
             return True
         # Independent registries disagree. If the rival is running, it sees the same conflict, and only one must yield.
         # So the server that has the registry with the lowest address waits longer.
-        leases = _RIVAL_LEASES if refusing.address < min(keeping) else 2 * _RIVAL_LEASES
+        has_lowest_address = min(keeping) < refusing.address
+        leases = 2 * _RIVAL_LEASES if has_lowest_address else _RIVAL_LEASES
         return now - refusing.refused_since[entry.what] > leases * refusing.lease_s
 
     def name_lost(self, refusal: Refusal) -> None:

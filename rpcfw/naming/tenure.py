@@ -15,7 +15,7 @@ class Tenure:
     __slots__ = ("_has_lapsed", "_new_until", "_renewed_until")
 
     def __init__(self) -> None:
-        self._new_until = math.inf
+        self._new_until = math.inf  # until then, the binding counts as kept without any renewal
         # Registering again does not count as a renewal, because another server may have held the name in between.
         self._renewed_until: dict[str, float] = {}
         self._has_lapsed = False
@@ -27,7 +27,7 @@ class Tenure:
 
     def begin(self, now: float, lease_s: float) -> None:
         """Record that a registry has accepted the name."""
-        # Within half a lease, no lease can expire. After that, a previous holder that is running has been told.
+        # Within half a lease, no lease can expire. After that, a previous holder in contact has been told.
         self._new_until = now + lease_s / 2
 
     def record_renewal(self, registry: str, sent_at: float, lease_s: float) -> None:

@@ -37,10 +37,6 @@ BUILT_IN: Mapping[str, str] = MappingProxyType(
     }
 )
 """Maps each scheme to the class whose `from_url()` opens it."""
-CLIENT_OPENERS: Mapping[str, Opener] = MappingProxyType(
-    {"rpcfw": lambda url: importlib.import_module("rpcfw.naming.following").open_for_client(url)}
-)
-"""Only a client accepts `rpcfw://host:port/name`, because servers cannot register in a name."""
 
 
 def open_registry(

@@ -20,11 +20,13 @@ class Registry(Protocol):
     connection to a server is lost, and once per second while a listed server is unavailable or no server is listed.
     The method must not block, and it must rate-limit its own requests.
 
-    A registry that only removes servers deliberately, never because a lease expired, may set `authoritative = True`.
+    A registry whose removals are final, unlike the mere expiry of a lease, may set `authoritative = True`.
     Clients then ignore `ClusterOptions.stale_node_grace_s` and stop calling a removed server immediately.
 
     While any other registry lists no servers, clients assume that it has lost its data, and keep those that answer.
     To end that after `stale_node_grace_s`, as for a file that an operator edits, set `empty_is_deliberate = True`.
+
+    If a registry has the attribute `empty_list_hint`, clients add that text to their error for an empty list.
 
     Example:
         ```python

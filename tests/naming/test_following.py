@@ -1,12 +1,15 @@
 """`connect("rpcfw://host:port/name")` calls whichever server holds the name."""
 
 import asyncio
+from urllib.parse import quote
 
 import pytest
+import trustme
 
 import rpcfw
 from rpcfw import Code, RpcError, naming
 from rpcfw.registry import open_registry
+from rpcfw.transport import TcpTransport, TlsTransport
 from tests.naming.places import QUIET, Shop, Stock
 from tests.naming.test_holders import LEASE_S, at_site, every_kind
 
@@ -128,7 +131,7 @@ def test_a_server_that_has_no_name_any_more_gets_no_calls():
             await client.stub(Shop).who()
             await naming.unbind(f"{site.url}/oven")
             await asyncio.sleep(1.5)
-            with pytest.raises(RpcError, match="'oven' is not bound") as caught:
+            with pytest.raises(RpcError, match=r"'oven' is no longer bound$") as caught:
                 await client.stub(Shop).who()
             assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, False)
 
@@ -144,6 +147,39 @@ def test_every_service_of_the_holder_can_be_called_and_a_typo_is_explained():
                 await lost.stub(Shop).who()
 
     at_site("one", scenario)
+
+
+def test_a_restart_of_the_holder_is_not_reported_as_an_outage_of_the_registry():
+    async def scenario(site):
+        kinds = []
+        cluster = rpcfw.ClusterOptions(on_event=lambda event: kinds.append(event.kind.name))
+        await site.start("only", naming.bind)
+        async with rpcfw.connect(f"{site.url}/oven", cluster=cluster) as client:
+            await client.stub(Shop).who()
+            await site.drain("only")
+            await asyncio.sleep(LEASE_S)
+        assert "REMOVED" in kinds
+        assert "REGISTRY" not in kinds
+
+    at_site("one", scenario)
+
+
+async def test_the_transports_of_the_client_also_reach_the_registry():
+    authority = trustme.CA()
+    issued = authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem
+    with authority.cert_pem.tempfile() as ca, issued.tempfile() as certificate:
+        serving = {"tls": TlsTransport(rpcfw.TlsConfig(certificate=certificate))}
+        async with (
+            naming.serve("tls://127.0.0.1:0", transports=serving) as registry,
+            rpcfw.serve(Shop()) as server,
+        ):
+            url = f"rpcfw://127.0.0.1:{registry.endpoint.port}/oven?tls=1"
+            transports = {"tcp": TcpTransport(), "tls": TlsTransport(rpcfw.TlsConfig(ca=ca))}
+            async with (
+                naming.bind(f"{url}&ca={quote(ca)}", server),
+                rpcfw.connect(url, transports=transports, wait_for_ready=True) as client,
+            ):
+                assert await client.stub(Shop).who() == "shop"
 
 
 def test_a_name_is_not_a_registry_for_servers():

@@ -267,6 +267,10 @@ class Cluster(RetryableHandler):
         """Return the reason why the registry is unreachable, or an empty string."""
         return "" if isinstance(self._source, Sequence) else self._source.problem
 
+    def empty_list_hint(self) -> str:
+        """Return a likely reason why the registry lists no servers, or an empty string."""
+        return getattr(self._source, "empty_list_hint", "")
+
     # Registry and peer monitoring
 
     def _open(self, service: str) -> Pool:
