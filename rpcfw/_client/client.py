@@ -291,20 +291,35 @@ class Client(ReplicationAware, PinAware):
         if self._cluster is not None:
             self._cluster.watch(spec_of(interface).name)
 
-    async def ready(self, interface: type, nodes: int = 1) -> None:
+    async def ready(self, interface: type, nodes: int = 1, *, timeout_s: float | None = None) -> None:
         """Wait until at least `nodes` servers that implement an interface are available.
 
-        Use this at startup or in tests. It has no timeout of its own, so wrap it in `asyncio.timeout`.
+        Use this at startup or in tests.
 
         Args:
             interface: the service interface.
             nodes: the number of servers to wait for.
+            timeout_s: how long to wait, or None for no limit.
 
         Raises:
+            TimeoutError: fewer servers are available after `timeout_s` seconds.
             RpcError: UNAVAILABLE if the client has a single endpoint and cannot connect to it, unless
                 `wait_for_ready` is set.
         """
+        check_timeout(timeout_s, "ready")
         self.attach()
+        if timeout_s is None:  # `asyncio.timeout` only works in a task
+            await self._until_ready(interface, nodes)
+            return
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._until_ready(interface, nodes)
+        except TimeoutError:
+            message = f"{nodes} server(s) of {interface.__name__} were not available within {timeout_s:g} s"
+            hint = "" if self._cluster is None else self._cluster.problem() or self._cluster.empty_list_hint()
+            raise TimeoutError(f"{message}; {hint}" if hint and not self.nodes else message) from None
+
+    async def _until_ready(self, interface: type, nodes: int) -> None:
         if self._cluster is not None:
             await self._cluster.watch(spec_of(interface).name).ready(nodes)
         elif isinstance(self._sole, Channel):

@@ -40,6 +40,7 @@ _MAX_HOST_ADDRESSES = 16
 _GAP_S = 0.05
 """Minimum time between snapshots, so that bursts of changes are combined."""
 _OPTIONS = frozenset({"ttl_s", "timeout_s", "group"})
+_ONLY_THIS_HOST = "zeroconf:// only covers this host; for a network, use zeroconf://all on both sides"
 
 
 class ZeroconfRegistry:
@@ -74,6 +75,7 @@ class ZeroconfRegistry:
         if len(group.encode()) > 63:
             raise ValueError(f"group must be at most 63 bytes long, got {len(group.encode())} bytes")
         self.problem = ""
+        self.empty_list_hint = _ONLY_THIS_HOST if interface == "127.0.0.1" else ""
         self._group = group
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
