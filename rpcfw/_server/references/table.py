@@ -30,7 +30,7 @@ from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.server.connection import ServerConnection
 from rpcfw._protocols.native.session import Session
 from rpcfw._protocols.native.tunnel import Tunnel
-from rpcfw._protocols.native.wire.frames import REFERENCE
+from rpcfw._protocols.native.wire.frames import MAX_STREAM_ID, REFERENCE
 from rpcfw._server.references.objects import Exported, ExportedObjects, ObjectKind, current_exports
 from rpcfw._server.references.proxies import Handle, call_owner, handle_of, proxy_class
 from rpcfw.errors import Code, ProtocolError, ReferenceLost, RpcError
@@ -384,9 +384,16 @@ class ConnectionReferences:
                 f"cannot use the connection to {self.peer}: {reason}",
                 executed=False,
             )
-        # The lambda is `on_closed`. It has nothing to do, because `close` removes all tunnels with their connection.
+
+        def on_closed() -> None:
+            # A tunnel normally ends with its connection. One that has used up its stream IDs cannot be replaced.
+            if connection.next_stream >= MAX_STREAM_ID:
+                self.loop.call_soon(
+                    self._session.close, "its references have made the maximum number of calls"
+                )
+
         connection = ClientConnection(
-            self.peer, references.resources, self._session.settings, lambda: None, _MAX_WAITING_CALLS
+            self.peer, references.resources, self._session.settings, on_closed, _MAX_WAITING_CALLS
         )
         self._callers.append(connection)
         self._open(connection.session, Action.TO_OWNER, Action.TO_HOLDER, kind)
