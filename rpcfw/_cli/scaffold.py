@@ -176,6 +176,10 @@ A service and its client, created by `rpcfw new`.
 | `client.py` | a client, typed by the interface |
 | `tests/` | tests with a real server in the same process |
 
+rpcfw is not published on PyPI, so install it first. In a checkout of its repository, run:
+
+    pip install .
+
 Start the server, with one process or with four workers:
 
     rpcfw run server.py

@@ -565,6 +565,7 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
         options: connection settings and size limits.
         transports: the transport for each URL scheme. Defaults to the built-in transports. Registry entries with other
             schemes are ignored, so a client that only has `tls` never connects without TLS.
+            With a name, they also reach its registry, and a `TlsConfig` replaces the URL's certificate options.
         cluster: settings for monitoring and selecting nodes. If you omit it and pass a single endpoint, the client
             calls that endpoint directly.
         observers: notified of each call and each attempt. See `Observer`.

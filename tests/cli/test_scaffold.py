@@ -31,6 +31,7 @@ def test_a_new_project_serves_answers_and_passes_its_tests(rpcfw: Rpcfw, start: 
     assert "wrote hello-world/server.py\n" in made.out
     assert "rpcfw run server.py" in made.err
     project = folder / "hello-world"
+    assert "install it first" in (project / "README.md").read_text()
     endpoint, _ = start("run", "hello-world/server.py", "--listen", "tcp://127.0.0.1:0").serving()
     client = project / "client.py"
     client.write_text(client.read_text().replace("tcp://127.0.0.1:7000", endpoint))

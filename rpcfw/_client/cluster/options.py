@@ -103,7 +103,7 @@ class ClusterOptions:
             check_number(getattr(self, name), name)
         for name in ("breaker", "method_breaker"):
             if getattr(self, name) is not None:
-                check_maker(getattr(self, name), name, "enter", "ConsecutiveFailures")
+                check_maker(getattr(self, name), name, "enter", "FailureRatio")
         if self.detector is not None:
             check_maker(self.detector, "detector", "heartbeat", "lambda: PhiAccrual(3.0)")
         if self.outlier is not None:

@@ -184,7 +184,8 @@ def spec_of(thing: Any) -> ServiceSpec:
     if not isinstance(found, ServiceSpec):
         raise InterfaceError(
             f"{cls.__module__}.{cls.__qualname__} is not a service; "
-            "decorate the class or its interface with @rpcfw.service"
+            "decorate the class or its interface with @rpcfw.service. "
+            "If it implements a decorated Protocol, subclass that instead, because matching methods are not enough"
         )
     return found
 

@@ -14,6 +14,7 @@ import rpcfw
 from rpcfw import Call, Code, Handler, RpcError
 from rpcfw._client.cluster.events import EventKind
 from rpcfw._core.call_route import CallRoute
+from rpcfw.balancer import RoundRobin
 from rpcfw.breaker import Breaker, ConsecutiveFailures, FailureRatio, Recovery, State
 from rpcfw.detector import OutlierRules
 from rpcfw.router import ByTag
@@ -140,6 +141,27 @@ async def test_with_all_breakers_open_a_call_fails_at_once_and_says_when_they_le
         await desk.who()
     assert refused.value.executed is False
     assert refused.value.details["retry_after_s"] > 0
+    await fleet.close()
+
+
+@virtual_time
+async def test_the_error_for_open_breakers_counts_an_ejected_node_and_its_delay() -> None:
+    fleet = Fleet()
+    await fleet.open("a", "b", "c")
+    client = fleet.connect(cluster={"breaker": FailureRatio}, balancer=RoundRobin(), middleware=[])
+    desk = client.stub(Desk)
+    await client.ready(Desk, nodes=3)
+    for index in range(500):
+        for name, each in fleet.desks.items():
+            each.fails = name == "a" or index > 30
+        (outcome,) = await asyncio.gather(desk.who(), return_exceptions=True)
+        if "circuit breakers" in str(outcome):
+            break
+    assert "all 3 nodes" in str(outcome)
+    assert node_of(client, "a").ejected
+    now = asyncio.get_running_loop().time()
+    soonest_s = min(node.breaker.retry_at(now) for node in client.nodes) - now
+    assert outcome.details["retry_after_s"] == pytest.approx(soonest_s)
     await fleet.close()
 
 

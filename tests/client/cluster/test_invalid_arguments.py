@@ -106,11 +106,11 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
     ),
     (
         lambda: options(breaker=RoundRobin),
-        "has no method enter(); expected a factory function, such as breaker=ConsecutiveFailures",
+        "has no method enter(); expected a factory function, such as breaker=FailureRatio",
     ),
     (
         lambda: options(breaker=5),
-        "breaker=5 is not a factory function; use breaker=ConsecutiveFailures",
+        "breaker=5 is not a factory function; use breaker=FailureRatio",
     ),
     (
         lambda: options(detector=HeartbeatTimeout(1.0)),
