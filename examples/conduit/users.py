@@ -22,7 +22,8 @@ async def hashed(password: str, stored: bytes = b"") -> bytes:
 @service("conduit.Users")
 class Users(Service):
     def _with_token(self, row: UserRow) -> OneUser:
-        token = jwt.encode({"sub": str(row.id), "exp": int(time.time()) + 86_400}, self.secret, "HS256")
+        key = jwt.Key.load(self.secret, "HS256") if hasattr(jwt, "Key") else self.secret  # new in PyJWT 2.16
+        token = jwt.encode({"sub": str(row.id), "exp": int(time.time()) + 86_400}, key, "HS256")
         return {"user": User(**vars(row), token=token)}
 
     @http.post("/api/users", status=201, body="*")

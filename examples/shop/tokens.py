@@ -40,7 +40,8 @@ def sign_token(private_key: str, name: str, roles: Sequence[str]) -> str:
         "aud": AUDIENCE,
         "exp": int(time.time()) + VALID_S,
     }
-    return jwt.encode(claims, private_key, ALGORITHM)
+    key = jwt.Key.load(private_key, ALGORITHM) if hasattr(jwt, "Key") else private_key  # new in PyJWT 2.16
+    return jwt.encode(claims, key, ALGORITHM)
 
 
 def known_tokens(folder: Path) -> JwtTokens:
