@@ -50,6 +50,7 @@ nav:
   - Start:
       - index.md
       - quickstart.md
+      - tutorial.md
       - guide/interfaces.md
       - guide/messages.md
       - guide/calls.md
@@ -59,7 +60,6 @@ nav:
       - guide/http.md
       - guide/authentication.md
       - guide/testing.md
-      - tutorial.md
       - operations/deployment.md
       - concepts.md
       - examples/README.md

@@ -4,6 +4,7 @@ Python blocks share a module and a running loop. Blocks that await run on the lo
 Bash runs the lines of console blocks. `rpcfw run` and lines that end in `&` run in the background until the page
 ends; the page continues once they have printed the documented output.
 Output is compared if the page shows it. The working folder is new, and port 7000 is replaced with a free port.
+A group in `zeroconf://?group=NAME` gets a random suffix, so that concurrent runs do not discover each other's servers.
 `pip install -q -e .` is emulated, so that a page needs no network and leaves the environment unchanged.
 """
 
@@ -27,6 +28,7 @@ import tempfile
 import tomllib
 import traceback
 import types
+import uuid
 from asyncio.subprocess import PIPE, STDOUT, Process
 from collections.abc import Iterator
 from pathlib import Path
@@ -35,6 +37,7 @@ from examples.ports import free_port
 from tests.docs.pages import ROOT, Block, blocks_of, matches
 
 _PORTS = re.compile(r"(?:(?<=:)|(?<=clientPort=))7\d{3}\b")
+_ZEROCONF_GROUP = re.compile(r"zeroconf://\?group=\w+")
 _LIMIT_S = 150.0
 """A page that takes longer hangs. Generous: it ends what would not end."""
 
@@ -53,18 +56,21 @@ class Mismatch(AssertionError):
     """A block did not do what its page says."""
 
 
-class Ports:
-    """Ports as the page has them, 7000 and its like, and the free ones that take their place while it runs."""
+class Addresses:
+    """The ports and zeroconf groups of a page, and the unused ones that replace them while it runs."""
 
     def __init__(self, text: str) -> None:
         self._free = {port: str(free_port()) for port in {"7000", *_PORTS.findall(text)}}
+        self._group_suffix = f"-{uuid.uuid4().hex}"
 
     def real(self, text: str) -> str:
-        """The text with the free ports."""
+        """Return the text with the free ports and the unique groups."""
+        text = _ZEROCONF_GROUP.sub(lambda found: found[0] + self._group_suffix, text)
         return _PORTS.sub(lambda found: self._free[found[0]], text)
 
     def shown(self, text: str) -> str:
-        """The text with the ports of the page."""
+        """Return the text with the ports and groups of the page."""
+        text = text.replace(self._group_suffix, "")
         for port, free in self._free.items():
             text = text.replace(f":{free}", f":{port}")
         return text
@@ -76,7 +82,7 @@ class Page:
     def __init__(self, page: Path, folder: Path) -> None:
         self._page = page
         self._blocks = list(blocks_of(page))
-        self._ports = Ports(page.read_text(encoding="utf-8"))
+        self._addresses = Addresses(page.read_text(encoding="utf-8"))
         self._module = types.ModuleType("page")
         sys.modules["page"] = self._module
         self._folder = self._cwd = folder
@@ -86,7 +92,7 @@ class Page:
         commands = folder / ".bin"
         commands.mkdir()
         shim = commands / "rpcfw"
-        shim.write_text(_SHIM.format(python=sys.executable, port=self._ports.real(":7000")[1:]))
+        shim.write_text(_SHIM.format(python=sys.executable, port=self._addresses.real(":7000")[1:]))
         shim.chmod(0o755)
         path = os.pathsep.join([str(commands), str(Path(sys.executable).parent), os.environ["PATH"]])
         self._environ = {
@@ -104,7 +110,7 @@ class Page:
                 if block.marker == "file":
                     path = self._folder / block.note
                     path.parent.mkdir(parents=True, exist_ok=True)
-                    path.write_text(self._ports.real(block.text), encoding="utf-8")
+                    path.write_text(self._addresses.real(block.text), encoding="utf-8")
                 elif block.marker == "part of":
                     if block.text not in (ROOT / block.note).read_text(encoding="utf-8"):
                         raise Mismatch(f"{self._at(block)}: {block.note} does not have this text")
@@ -129,7 +135,7 @@ class Page:
 
     async def _python(self, block: Block, output: Block | None) -> None:
         # Line numbers as in the page, so that a traceback points there.
-        source = "\n" * block.line + self._ports.real(block.text)
+        source = "\n" * block.line + self._addresses.real(block.text)
         name = str(self._page)
         code = compile(source, name, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
         linecache.cache[name] = (len(source), None, source.splitlines(keepends=True), name)
@@ -164,7 +170,7 @@ class Page:
             elif re.match(r"rpcfw (?:run|registry)\b", command) and "serving" in expected:
                 await self._start_server(block, command, expected)
             elif re.search(r"&( done)?$", command):
-                process = await self._spawn(self._ports.real(command), start_new_session=True)
+                process = await self._spawn(self._addresses.real(command), start_new_session=True)
                 self._background.append(process)
                 await self._read_until(process, block, command, expected)
             else:
@@ -191,25 +197,25 @@ class Page:
     async def _command(self, command: str) -> str:
         where = self._folder / ".cwd"
         ending = f"status=$?; pwd > {shlex.quote(str(where))}; exit $status"
-        script = f"(exit {self._status})\n{self._ports.real(command)}\n{ending}"
+        script = f"(exit {self._status})\n{self._addresses.real(command)}\n{ending}"
         process = await self._spawn(script)
         printed, _ = await process.communicate()
         self._status = process.returncode or 0
         self._cwd = Path(where.read_text().rstrip("\n"))
         if command.startswith("rpcfw new "):
             for path in self._cwd.rglob("*.py"):
-                path.write_text(self._ports.real(path.read_text(encoding="utf-8")), encoding="utf-8")
+                path.write_text(self._addresses.real(path.read_text(encoding="utf-8")), encoding="utf-8")
         return printed.decode()
 
     async def _start_server(self, block: Block, command: str, expected: str) -> None:
         await self._stop_server()
-        self._server = await self._spawn(f"exec {self._ports.real(command)}")
+        self._server = await self._spawn(f"exec {self._addresses.real(command)}")
         await self._read_until(self._server, block, command, expected)
 
     async def _read_until(self, process: Process, block: Block, command: str, expected: str) -> None:
         assert process.stdout is not None
         printed = ""
-        while not matches(expected, self._ports.shown(printed)):
+        while not matches(expected, self._addresses.shown(printed)):
             try:
                 line = await process.stdout.readline()
             except asyncio.CancelledError as timeout:
@@ -247,7 +253,7 @@ class Page:
     # words
 
     def _compare(self, block: Block, expected: str, printed: str) -> None:
-        actual = self._ports.shown(printed)
+        actual = self._addresses.shown(printed)
         if not matches(expected, actual):
             raise Mismatch(
                 f"{self._at(block)}: the page has\n{expected.rstrip()}\n--- and this was printed\n{actual.rstrip()}"

@@ -48,7 +48,7 @@ async def test_the_tour_succeeds_and_sigterm_ends_all_processes():
         shop.terminate()
         rest, _ = await shop.communicate()
     assert shop.returncode == 0, printed + rest.decode()
-    (trace,) = [block for block in blocks_of(PROJECT / "docs/tutorial.md") if "POST" in block.text]
+    (trace,) = [block for block in blocks_of(PROJECT / "examples/shop/README.md") if "POST" in block.text]
     assert lines(trace.text) <= lines(printed)
     assert len(programs) == 4
     assert not [pid for pid in programs if Path(f"/proc/{pid}").exists()]
