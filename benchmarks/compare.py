@@ -11,7 +11,7 @@ import statistics
 from benchmarks.catalog import Kind
 from benchmarks.plan import Stage
 from benchmarks.results import Cell, Results, metric, spread
-from benchmarks.tables import Table
+from benchmarks.tables import Table, times
 
 _TOLERANCE = 0.05
 """Smaller changes are not reported, however quiet the machine was."""
@@ -93,8 +93,8 @@ def table(found: list[Change]) -> Table:
     rows = [
         [
             f"{change.subject}: {change.what}",
-            f"{change.old:.3g}x",
-            f"{change.new:.3g}x",
+            times(change.old),
+            times(change.new),
             f"{change.better:+.0%}" if change.better < 10 else f"{change.better + 1:,.0f}-fold",
             f"{change.noise:.0%}",
             "SLOWER" if change.slower else "faster",

@@ -247,7 +247,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             found -= count(row.base, row.side)
         elif row.compared == "ratio":
             found /= count(row.base, row.side)
-        text = {"added": "{:+.1f}", "ratio": "{:.2f}x", None: "{:.1f}"}[row.compared].format(found)
+        text = {"added": "{:+.1f}", "ratio": "{:#.2g}x", None: "{:.1f}"}[row.compared].format(found)
         is_missed = row.target is not None and found > row.target
         verdict = "" if row.target is None else f"{row.target:g}, {'missed' if is_missed else 'met'}"
         print(f"| {name} | {text} | {verdict} |", flush=True)

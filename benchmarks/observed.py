@@ -18,7 +18,7 @@ from benchmarks.catalog import Entry, Kind
 from benchmarks.ours.observed import SUBJECTS
 from benchmarks.processes import RunningSubject
 from benchmarks.subject import Sample, Task, Workload
-from benchmarks.tables import rate
+from benchmarks.tables import rate, times
 
 IN_FLIGHT = 64
 
@@ -56,7 +56,7 @@ def table(samples: dict[str, list[Sample]]) -> str:
         client = statistics.median(sample.client_cpu_s / sample.count * 1e6 for sample in found)
         per_s = rate(statistics.median(map(_rate, found)))
         lines.append(
-            f"| {SUBJECTS[name].name}: `{SUBJECTS[name].setting}` | {per_s} | {statistics.median(ratios):.2f}x "
+            f"| {SUBJECTS[name].name}: `{SUBJECTS[name].setting}` | {per_s} | {times(statistics.median(ratios))} "
             f"| {server:.1f} | {client:.1f} |"
         )
     return "\n".join(lines)

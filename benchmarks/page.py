@@ -11,16 +11,19 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from statistics import median
 
+from benchmarks.distance.results import published_call
 from benchmarks.plan import PUBLISHED_ROUNDS
 from benchmarks.processes import ROOT
 from benchmarks.report import comparison, heading, series_tables, whole
 from benchmarks.results import PRODUCTION, RPCFW, Cell, Results, Round, Series, load, median_of, metric
 from benchmarks.subject import Workload
-from benchmarks.tables import Table, number, rate, ratio_note
+from benchmarks.tables import Table, measured_on, number, rate, times
 
 README = ROOT / "README.md"
 _MARKED = re.compile(r"<!-- ([\w -]+) -->\n.*?<!-- end of \1 -->", re.DOTALL)
 _WELL_KNOWN = ("grpc.aio", "FastAPI", "Pyro5")
+_MANUAL = "docs/internals/benchmarks.md"
+_DISTANT_RTT_MS = 100
 _PROTOCOLS = "![Each protocol beside the fastest other library](../images/benchmark-protocols.svg)"
 HANDLERS = {
     "rpcfw, handlers that wait": "rpcfw, handler suspends",
@@ -36,23 +39,41 @@ STARTED_SERVERS = (
 )
 
 
-def headline(results: Results) -> Table:
-    """Return the README's table, which has the production call and the small call."""
+def headline(results: Results, page: str) -> Table:
+    """Return the README's table. The distant call is read from the table of distance on the manual's `page`."""
 
     def row(call: str, peer: str, ours: list[float], theirs: list[float]) -> list[str]:
-        figures = [rate(median(ours)), rate(median(theirs)), *comparison(ours, theirs)]
-        return [f"{call}, vs. {peer}", *figures, str(len(ours))]
+        return [call, f"{rate(median(ours))} calls/s", peer, *comparison(ours, theirs)]
 
+    production_call = f"[Production call]({_MANUAL}#the-production-call)"
     rows = [
-        row("Production call", peer, series.rates(RPCFW), series.rates(peer))
+        row(production_call, peer, series.rates(RPCFW), series.rates(peer))
         for series in _production_series(results)
         for peer in ("grpc.aio", "FastAPI")
     ]
     ours = results.cell(Workload.GET_ORDER, 64, RPCFW)
     grpc = results.cell(Workload.GET_ORDER, 64, "grpc.aio")
-    rows.append(row("Small call (best case)", "grpc.aio", _rates(ours), _rates(grpc)))
-    columns = ["Call", "rpcfw, calls per second", "Other library", "rpcfw is faster by", "Range", "Rounds"]
-    return Table("headline", columns, rows, _measured_on(results))
+    small_call = f"[Small call]({_MANUAL}#the-small-call) (best case)"
+    rows.append(row(small_call, "grpc.aio", _rates(ours), _rates(grpc)))
+
+    distant = published_call(page, _DISTANT_RTT_MS)
+    distant_call = f"[Distant call]({_MANUAL}#distance) ({_DISTANT_RTT_MS} ms round trip)"
+    advantage = times(distant.grpcio_ms / distant.native_ms)
+    rows.append([distant_call, f"{number(distant.native_ms)} ms", "grpc.aio", advantage, ""])
+
+    rounds = [len(series.rates(RPCFW)) for series in _production_series(results)]
+    loopback = _measured_on(results, min([len(_rates(ours)), *rounds]))
+    note = f"- Production and small calls: {loopback}\n- Distant call: {distant.caption}"
+    return Table("headline", ["Call", "rpcfw", "Compared with", "rpcfw is faster by", "Range"], rows, note)
+
+
+def production(results: Results, series: Series) -> Table:
+    """Return the manual's table of the production call, which has ratios in place of the other libraries' rates."""
+    complete = series_tables([series])[PRODUCTION]
+    rates = complete.header.index("Calls per second")
+    header, *rows = ([*row[:rates], *row[rates + 1 :]] for row in (complete.header, *complete.rows))
+    ours = series.rates(RPCFW)
+    return Table(PRODUCTION, header, rows, _rate_caption(results, ours, len(ours)))
 
 
 def summary(results: Results) -> Table:
@@ -65,13 +86,20 @@ def summary(results: Results) -> Table:
         rows.append(
             [
                 HANDLERS.get(cell.subject, cell.subject),
-                rate(_figure(cell)),
                 *_compared(None if cell is ours else ours, cell, lambda found: found.per_s),
                 "" if alone is None else f"{number(_figure(alone))} µs",
             ]
         )
-    columns = ["Library", "Calls per second", "rpcfw is faster by", "Range", "Latency of a single call"]
-    return Table("summary", columns, rows, ratio_note(_rounds(cells)))
+    columns = ["Library", "rpcfw is faster by", "Range", "Latency of a single call"]
+    return Table("summary", columns, rows, _rate_caption(results, _rates(ours), _rounds(cells)))
+
+
+def _rate_caption(results: Results, rates: list[float], rounds: int) -> str:
+    """Return a caption with rpcfw's rate, to which the ratios of a table refer."""
+    caption = _measured_on(results, rounds)
+    if not rates:
+        return caption
+    return f"rpcfw makes **{rate(median(rates))} calls per second**.\n\n{caption}"
 
 
 def _summary_cells(results: Results) -> list[Cell]:
@@ -101,14 +129,14 @@ def blocking_calls(results: Results) -> Table:
         )
     relative = ("Relative to Pyro5", "Range")
     columns = ["Client", "Median latency", *relative, "Client CPU per call", *relative]
-    return Table("blocking calls", columns, rows, f"{ratio_note(_rounds(cells))}\n\n{_measured_on(results)}")
+    return Table("blocking calls", columns, rows, _measured_on(results, _rounds(cells)))
 
 
 def startup(results: Results) -> Table:
     """Return a table of the time from the start of a server's process to its first reply."""
     cells = [cell for cell in results.cells_of(Workload.COLD_START, 1) if cell.subject in STARTED_SERVERS]
     rows = [[cell.subject, f"{number(_figure(cell))} ms"] for cell in cells]
-    note = f"Figures are medians of {_rounds(cells)} rounds.\n\n{_measured_on(results)}"
+    note = _measured_on(results, _rounds(cells))
     return Table("startup", ["Server", "Process start to first reply"], rows, note)
 
 
@@ -167,15 +195,15 @@ def _protocols(results: Results) -> str:
     others = min(
         (len(series.rounds[RPCFW]) for series in results.series if series.table != PRODUCTION), default=0
     )
-    rounds = f"{native} rounds"
+    caption = _measured_on(results, native)
     if others != native:
-        rounds += f" for the native protocol, and of {others} rounds for the others"
-    return f"{_PROTOCOLS}\n\nFigures are medians of {rounds}."
+        caption += f" HTTP and gRPC had {others} rounds."
+    return f"{_PROTOCOLS}\n\n{caption}"
 
 
-def _measured_on(results: Results) -> str:
+def _measured_on(results: Results, rounds: int) -> str:
     hardware = "{cpu}, {cores} cores, {python}".format_map(results.machine)
-    return f"Measured on {hardware}, rpcfw {results.versions['rpcfw']}."
+    return measured_on(rounds, hardware, results.versions["rpcfw"])
 
 
 def _figure(cell: Cell) -> float:
@@ -189,21 +217,21 @@ def filled(page: str, results: Results) -> str:
     """
     if "summary" not in _MARKED.findall(page):
         raise ValueError("the page needs '<!-- summary -->' and '<!-- end of summary -->'")
-    tables = {"summary": summary(results), **series_tables(results.series, judged=False)}
-    bodies = {name: body(table) for name, table in tables.items()}
-    bodies["protocols"] = _protocols(results)
+    bodies = {"summary": body(summary(results)), "protocols": _protocols(results)}
+    for series in _production_series(results):
+        bodies[PRODUCTION] = body(production(results, series))
 
     def replacement(marked: re.Match[str]) -> str:
         name = marked[1]
-        text = f"{bodies[name]}\n\n{_measured_on(results)}" if name in bodies else "Not measured in this run."
+        text = bodies.get(name, "Not measured in this run.")
         return f"<!-- {name} -->\n\n{text}\n\n<!-- end of {name} -->"
 
     return _MARKED.sub(replacement, page)
 
 
-def with_headline(readme: str, results: Results) -> str:
+def with_headline(readme: str, results: Results, page: str) -> str:
     """Return the project's README with the headline figures between its markers."""
-    return with_section(readme, "headline", body(headline(results)))
+    return with_section(readme, "headline", body(headline(results, page)))
 
 
 def body(table: Table) -> str:
@@ -239,7 +267,8 @@ def write(file: Path, page: Path) -> None:
     results = load(file)
     page.write_text(filled(page.read_text(encoding="utf-8"), results), encoding="utf-8")
     write_script_tables(results, page)
-    README.write_text(with_headline(README.read_text(encoding="utf-8"), results), encoding="utf-8")
+    readme = with_headline(README.read_text(encoding="utf-8"), results, page.read_text(encoding="utf-8"))
+    README.write_text(readme, encoding="utf-8")
     file.with_name("README.md").write_text(all_figures(results), encoding="utf-8")
 
 

@@ -29,7 +29,7 @@ from benchmarks.results import (
     spread,
 )
 from benchmarks.subject import Workload
-from benchmarks.tables import Table, number, rate, ratio_note, ratio_range, times
+from benchmarks.tables import Table, number, rate, ratio_range, times
 
 _NOTES = {
     Workload.GET_ORDER: "The client sends a number, and receives an order with five items in the library's own types.",
@@ -53,7 +53,8 @@ _NOTES = {
 _LEGEND = """\
 - A subject is a library in one configuration. A subject marked "no framework" uses sockets directly.
 - Figures are medians of the rounds.
-- Each round gives one ratio, and a table shows their median. It can differ from the quotient of the figures beside it.
+- Each round gives one ratio, and a table shows their median. It can differ from the quotient of two medians, because
+  the machine's speed varies between rounds. A range shows the lowest and the highest ratio.
 - p50 is the median latency, and p99 is its 99th percentile. CPU time is per call or stream item.
 - "vs. baseline" divides the subject's figure by that of the baseline, which is named below the table. For `get order`
   and `echo` with one call in flight, that figure is the median latency. Otherwise, it is the rate or the memory.
@@ -75,7 +76,17 @@ def tables(results: Results, *, judged: bool = True) -> list[Table]:
                 found.append(_offered(results, loads))
         else:
             found.append(_stage(results, workload, depth))
-    return [*found, *series_tables(results.series, judged=judged).values()]
+    for name, table in series_tables(results.series, judged=judged).items():
+        found += [table] if name == PRODUCTION else _times_and_ratios(table)
+    return found
+
+
+def _times_and_ratios(table: Table) -> list[Table]:
+    """Split a table of CPU times in two, because a median ratio is not the quotient of the times in its row."""
+    ratio = table.header.index("Range") - 1
+    cpu_times = Table(table.title, table.header[:ratio], [row[:ratio] for row in table.rows], table.note)
+    header, *rows = ([row[0], *row[ratio:]] for row in (table.header, *table.rows))
+    return [cpu_times, Table(f"{table.title}, ratios", header, rows)]
 
 
 def series_tables(series: Sequence[Series], *, judged: bool = True) -> dict[str, Table]:
@@ -104,7 +115,7 @@ def _cpu_times(name: str, series: Sequence[Series], judged: bool) -> Table:
     header = ["Measurement", *subjects, f"rpcfw relative to {other}", "Range"]
     if judged:
         header.append("Target, at most")
-    return Table(f"CPU time per call: {name}", header, rows, ratio_note(len(series[0].rounds[RPCFW])))
+    return Table(f"CPU time per call: {name}", header, rows, f"Rounds: {len(series[0].rounds[RPCFW])}.")
 
 
 def comparison(ours: Sequence[float | None], theirs: Sequence[float | None]) -> list[str]:
@@ -125,7 +136,7 @@ def _production(series: Series) -> Table:
         if rounds
     ]
     header = ["Library", "Calls per second", "Client CPU", "Server CPU", "rpcfw is faster by", "Range"]
-    return Table(series.title, header, rows, ratio_note(len(series.rounds[RPCFW])))
+    return Table(series.title, header, rows, f"Rounds: {len(series.rounds[RPCFW])}.")
 
 
 def _microseconds(values: Sequence[float]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
+from decimal import Decimal
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -41,11 +42,10 @@ class Table:
 
 
 def times(ratio: float | None) -> str:
-    """A ratio with three significant digits, such as ``1.05x``."""
+    """Return a ratio with two significant digits, such as ``0.046x``, ``1.0x`` or ``120x``."""
     if ratio is None:
         return "-"
-    digits = 0 if ratio >= 99.5 else 1 if ratio >= 9.95 else 2 if ratio >= 0.0995 else 3
-    return f"{ratio:.{digits}f}x"
+    return f"{Decimal(f'{ratio:.1e}'):,f}x"
 
 
 def ratio_range(ratios: Sequence[float]) -> str:
@@ -53,12 +53,9 @@ def ratio_range(ratios: Sequence[float]) -> str:
     return f"{times(min(ratios))} to {times(max(ratios))}"
 
 
-def ratio_note(rounds: int) -> str:
-    """Return the definition of a ratio, which is the same in every table."""
-    return (
-        f"Figures are medians of {rounds} rounds. Each round gives one ratio, so a ratio is a median too, "
-        f"and its range shows the lowest and the highest of the {rounds} rounds."
-    )
+def measured_on(rounds: int, hardware: str, version: str) -> str:
+    """Return the caption of a published table. Each page explains medians and ranges once, in its own text."""
+    return f"Measured in {rounds} rounds on {hardware}, rpcfw {version}."
 
 
 def rate(per_s: float | None) -> str:

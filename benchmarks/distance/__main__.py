@@ -76,7 +76,7 @@ def _report(rows: list[Row], options: argparse.Namespace) -> str:
         )
     method = "Each figure is one sample."
     if options.rounds > 1:
-        method = f"Figures and ratios are medians of {options.rounds} rounds."
+        method = f"Each figure is the median of {options.rounds} rounds."
     note = (
         f"{method} Measured with rpcfw {versions['rpcfw']}, grpcio {versions['grpcio']} and {host['python']}, "
         f"on {host['cores']} cores of {host['cpu']}."

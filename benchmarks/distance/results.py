@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import re
 from collections.abc import Iterable
 from statistics import median
 
@@ -12,6 +13,7 @@ from benchmarks.tables import Table, number, times
 SUBJECTS = ("native", "gRPC", "grpcio")
 LIMIT_S = 10.0
 """The longest wait for one call."""
+_MEANING = "A ratio is rpcfw's time divided by grpcio's, or grpcio's rate divided by rpcfw's. Above 1, rpcfw is slower."
 
 
 @dataclasses.dataclass(frozen=True)
@@ -34,11 +36,12 @@ class Row:
         return self.label.endswith("(MB/s)")
 
     def ratio(self, subject: str) -> float:
-        """Return the median ratio of a subject's time to grpcio's. For a rate, this compares the time per byte."""
-        pairs = zip(self.rounds[subject], self.rounds["grpcio"], strict=True)
+        """Return a subject's median time divided by grpcio's. For a rate, this compares the time per byte."""
+        ours = median(self.rounds[subject])
+        theirs = median(self.rounds["grpcio"])
         if self.is_rate:
-            return median(theirs / ours if ours else math.inf for ours, theirs in pairs)
-        return median(ours / theirs for ours, theirs in pairs)
+            return theirs / ours if ours else math.inf
+        return ours / theirs
 
     def cells(self) -> list[str]:
         """Return the cells of this row in the table."""
@@ -69,7 +72,24 @@ def table(rows: Iterable[Row], mbit: float, note: str = "") -> Table:
         "Native ratio",
         "gRPC ratio",
     ]
-    meaning = "A ratio above 1 means that rpcfw is slower than grpcio."
-    return Table(
-        f"A link of {mbit:g} Mbit/s", header, [row.cells() for row in rows], f"{meaning} {note}".strip()
-    )
+    cells = [row.cells() for row in rows]
+    return Table(f"A link of {mbit:g} Mbit/s", header, cells, f"{_MEANING}\n\n{note}".strip())
+
+
+@dataclasses.dataclass(frozen=True)
+class PublishedCall:
+    """The times of a small call in the manual's table, and the caption that names their machine and versions."""
+
+    native_ms: float
+    grpcio_ms: float
+    caption: str
+
+
+def published_call(page: str, rtt_ms: float) -> PublishedCall:
+    """Return the small call at one distance from the manual's page. Raises ValueError if the page lacks it."""
+    section = page.partition("<!-- distance: table -->")[2].partition("<!-- end of distance: table -->")[0]
+    row = re.search(rf"^\| small call \(ms\) \| {rtt_ms:g} ms \|(.*)", section, re.MULTILINE)
+    if row is None:
+        raise ValueError(f"the page's table of distance needs the small call at {rtt_ms:g} ms")
+    native, _, grpcio, *_ = row[1].replace(",", "").split("|")
+    return PublishedCall(float(native), float(grpcio), caption=section.strip().splitlines()[-1])

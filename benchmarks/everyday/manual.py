@@ -11,7 +11,7 @@ from benchmarks.everyday.cases import Row, Section
 from benchmarks.everyday.rounds import Measurement
 from benchmarks.page import body, with_section
 from benchmarks.results import RPCFW, Series
-from benchmarks.tables import Table, ratio_note, ratio_range, times
+from benchmarks.tables import Table, measured_on, ratio_range, times
 
 _HEADER = ("Call", "Compared with", "Native", "JSON")
 _PICTURE = "![Server CPU time relative to FastAPI and grpcio](../images/benchmark-everyday.svg)"
@@ -21,7 +21,7 @@ def write(measurement: Measurement, page: Path, readme: Path) -> None:
     """Replace the text between the markers of both files with the results of a complete run."""
     series = measurement.series
     rounds = min(len(each.ratios) for each in series.values())
-    caption = f"{ratio_note(rounds)}\n\nMeasured on {report.hardware()}, rpcfw {measurement.versions[RPCFW]}."
+    caption = measured_on(rounds, report.hardware(), measurement.versions[RPCFW])
     _replace(page, "picture", f"{_PICTURE}\n\n{caption}")
     for table in (_table(series, Section.FEATURES), _table(series, Section.TOGETHER), _shapes_table(series)):
         _replace(readme, table.title, f"{body(table)}\n\n{caption}")

@@ -8,7 +8,7 @@ from benchmarks import machine
 from benchmarks.everyday.cases import Row, Section
 from benchmarks.everyday.rounds import Measurement
 from benchmarks.results import RPCFW, Series
-from benchmarks.tables import Table, number, times
+from benchmarks.tables import Table, number, ratio_range, times
 
 _HEADER = ("Row", "rpcfw", "Compared with", "Its time", "Ratio", "Range", "Goal", "Result")
 _TITLES = {
@@ -65,7 +65,7 @@ def _cells(row: Row, series: Series) -> list[str]:
         peer,
         number(median(series.cpu_us(peer))),
         times(median(series.ratios)),
-        f"{min(series.ratios):.2f}-{max(series.ratios):.2f}",
+        ratio_range(series.ratios),
         goal(row),
         _VERDICTS[series.met],
     ]

@@ -65,12 +65,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for peer in PEERS:
             ratios = [ours / theirs for ours, theirs in zip(rates[OURS], rates[peer], strict=True)]
             ratio, spread = median(ratios), f"{times(min(ratios))} to {times(max(ratios))}"
-            medians = [rate(median(rates[name])) for name in (OURS, peer)]
             verdict = f"{TARGET}x, {'met' if ratio >= TARGET else 'missed'}"
-            rows.append([direction, peer, *medians, times(ratio), spread, verdict])
+            rows.append([direction, peer, rate(median(rates[OURS])), times(ratio), spread, verdict])
             is_met &= ratio >= TARGET
     title = f"Calls on a reference and callbacks per second, {IN_FLIGHT} in flight"
-    header = ["direction", "other library", "rpcfw", "other", "ratio", "range", "target"]
+    header = ["direction", "other library", "rpcfw", "rpcfw is faster by", "range", "target"]
     note = "{cpu}, {cores} cores, {python}".format_map(machine.described())
     print(Table(title, header, rows, note=note).text())
     return 0 if is_met else 1

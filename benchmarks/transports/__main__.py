@@ -146,7 +146,8 @@ def _report(rows: Mapping[str, Row], chosen: argparse.Namespace) -> None:
     if chosen.publish:
         page = PAGE.read_text(encoding="utf-8")
         relative = report.relative_table(rows.values(), baseline=rows["tcp"])
-        _write(PAGE, with_section(page, "transports: table", f"{body(relative)}\n\n{notes}"))
+        text = f"{body(relative)}\n\n{report.caption(rows.values())}"
+        _write(PAGE, with_section(page, "transports: table", text))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -9,7 +9,7 @@ from statistics import median
 from benchmarks import machine
 from benchmarks.report import comparison
 from benchmarks.results import Round
-from benchmarks.tables import Table, number, rate, ratio_note, times
+from benchmarks.tables import Table, measured_on, number, rate, times
 from benchmarks.transports.pacing import IN_FLIGHT
 from benchmarks.transports.subjects import Case
 
@@ -130,15 +130,22 @@ def relative_table(rows: Collection[Row], baseline: Row) -> Table:
 
 
 def notes(rows: Collection[Row]) -> str:
-    """Return the list below the table: the cost of one-way calls, the rounds and the machine."""
+    """Return the list below the terminal's table: the cost of one-way calls, the method and the machine."""
     lines = [
-        f"- {row.title}: the server uses {ratio.median:.2f} times the CPU time of a call with a reply over TCP "
+        f"- {row.title}: the server uses {times(ratio.median)} the CPU time of a call with a reply over TCP "
         f"({ratio.range})."
         for row in rows
         if (ratio := row.server_cpu_to_reply)
     ]
-    rounds = min(len(row.rounds[Case.RPCFW]) for row in rows)
-    lines.append(f"- {ratio_note(rounds)}")
-    hardware = "{cpu}, {cores} cores, {python}".format_map(machine.described())
-    lines.append(f"- Measured on {hardware}, rpcfw {machine.versions()['rpcfw']}.")
+    lines.append(
+        "- Figures and ratios are medians of the rounds. A range shows the lowest and the highest ratio."
+    )
+    lines.append(f"- {caption(rows)}")
     return "\n".join(lines)
+
+
+def caption(rows: Collection[Row]) -> str:
+    """Return the rounds, the machine and the version of a run."""
+    rounds = min(len(row.rounds[Case.RPCFW]) for row in rows)
+    hardware = "{cpu}, {cores} cores, {python}".format_map(machine.described())
+    return measured_on(rounds, hardware, machine.versions()["rpcfw"])

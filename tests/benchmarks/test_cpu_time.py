@@ -50,7 +50,7 @@ def test_the_median_ratio_to_the_fastest_other_subject_is_compared_with_the_targ
     monkeypatch.setitem(COMPARISONS, "json-get", row)
     assert cpu_time.main(["json-get", "--rounds", "3"]) == status
     line = " ".join(capsys.readouterr().out.splitlines()[2].split())
-    assert line == f"GET 20.0 µs 500 µs 100 µs 0.25x 0.10x to 1.00x{verdict}"
+    assert line == f"GET 20.0 µs 500 µs 100 µs 0.25x 0.10x to 1.0x{verdict}"
 
 
 def test_the_subjects_of_a_table_take_turns_and_rows_share_a_common_one(turns):

@@ -114,7 +114,7 @@ def test_publish_writes_the_features_and_names_the_version(monkeypatch, tmp_path
     assert text.count("rpcfw 9.9.") == 3
     text = page.read_text("utf-8")
     assert "rpcfw 9.9." in text
-    assert "the lowest and the highest of the 7 rounds" in text
+    assert "Measured in 7 rounds on" in text
     assert filled(text, load_results(ROOT / "benchmarks/results/latest.json")) == text
 
 

@@ -46,5 +46,5 @@ def test_rows_are_counted_and_compared_with_their_targets(
         "| native-client | 200.0 |  |",
         "| production-server | 200.0 | 110, missed |",
         "| access-log | +0.0 | 80, met |",
-        "| metadata | 1.00x | 1.3, met |",
+        "| metadata | 1.0x | 1.3, met |",
     ]

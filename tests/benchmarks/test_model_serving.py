@@ -20,10 +20,10 @@ CALLS = {
 @pytest.mark.parametrize(
     ("changed", "results", "missed"),
     [
-        ({}, ["0.90x", "4.50x", "20.0x", "5.0 µs"], []),
-        ({"array": 50}, ["0.50x", "2.50x", "20.0x", "5.0 µs"], [0, 1]),
-        ({"batched": 1000}, ["0.90x", "4.50x", "5.00x", "5.0 µs"], [2]),
-        ({"dependency": 50_000}, ["0.90x", "4.50x", "20.0x", "15.0 µs"], [3]),
+        ({}, ["0.90x", "4.5x", "20x", "5.0 µs"], []),
+        ({"array": 50}, ["0.50x", "2.5x", "20x", "5.0 µs"], [0, 1]),
+        ({"batched": 1000}, ["0.90x", "4.5x", "5.0x", "5.0 µs"], [2]),
+        ({"dependency": 50_000}, ["0.90x", "4.5x", "20x", "15.0 µs"], [3]),
     ],
 )
 def test_each_result_is_compared_with_its_target(monkeypatch, capsys, changed, results, missed):

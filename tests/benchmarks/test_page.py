@@ -5,12 +5,14 @@ import pytest
 
 from benchmarks import __main__ as command
 from benchmarks.catalog import entries
+from benchmarks.distance import results as distance
 from benchmarks.page import (
     BLOCKING_CLIENTS,
     HANDLERS,
     STARTED_SERVERS,
     all_figures,
     filled,
+    headline,
     with_headline,
     with_too_few_rounds,
     write_script_tables,
@@ -18,9 +20,14 @@ from benchmarks.page import (
 from benchmarks.processes import ROOT
 from benchmarks.results import AWAITED, PRODUCTION, RPCFW, load
 from benchmarks.subject import Workload
+from benchmarks.tables import times
 from tests.benchmarks.results import made_up, series
 
 CALL = Workload.GET_ORDER
+
+
+def manual():
+    return (ROOT / "docs/internals/benchmarks.md").read_text(encoding="utf-8")
 
 
 def complete_run():
@@ -37,7 +44,7 @@ def complete_run():
 def test_the_summary_compares_rpcfw_with_the_other_libraries():
     results = made_up({(CALL, 64, RPCFW): [120], (CALL, 64, AWAITED): [100], (CALL, 64, "nats-py"): [30]})
     page = filled("<!-- summary -->\nold\n<!-- end of summary -->\n", results)
-    assert "| rpcfw | 120 |  |  |  |\n| nats-py | 30 | 4.00x | 4.00x to 4.00x |  |\n\n" in page
+    assert "| rpcfw |  |  |  |\n| nats-py | 4.0x | 4.0x to 4.0x |  |\n\nrpcfw makes **120 calls" in page
 
 
 def test_a_ratio_is_the_median_of_its_rounds_and_has_their_range_and_number():
@@ -46,9 +53,9 @@ def test_a_ratio_is_the_median_of_its_rounds_and_has_their_range_and_number():
     page = filled(
         "<!-- summary -->\n<!-- end of summary --><!-- production -->\n<!-- end of production -->", results
     )
-    assert "| grpc.aio | 2 | 50.0x | 45.0x to 80.0x |" in page
-    assert "| grpc.aio | 10,000 | 100 µs | 100 µs | 10.0x | 2.50x to 20.0x |" in page
-    assert page.count("medians of 3 rounds") == 2
+    assert "| grpc.aio | 50x | 45x to 80x |" in page
+    assert "| grpc.aio | 100 µs | 100 µs | 10x | 2.5x to 20x |" in page
+    assert page.count("Measured in 3 rounds") == 2
 
 
 def test_the_manual_and_the_full_report_show_the_same_rounded_rate_and_ratio():
@@ -56,17 +63,16 @@ def test_the_manual_and_the_full_report_show_the_same_rounded_rate_and_ratio():
         {(CALL, 64, RPCFW): [102_708, 160_000, 90_000], (CALL, 64, "grpc.aio"): [3000, 2000, 2428]}
     )
     for text in (filled("<!-- summary -->\n<!-- end of summary -->", results), all_figures(results)):
-        assert "| 100,000 |" in text
-        assert "| 2,400 |" in text
-        assert "| 37.1x |" in text
+        assert "100,000 " in text
+        assert "| 37x |" in text
 
 
 def test_the_summary_shows_handlers_that_suspend_or_build_their_result():
     rates = {RPCFW: [120], "rpcfw, handlers that wait": [60], "rpcfw, built": [80]}
     results = made_up({(CALL, 64, name): rate for name, rate in rates.items()})
     page = filled("<!-- summary -->\n<!-- end of summary -->", results)
-    assert "| rpcfw, handler suspends | 60 | 2.00x |" in page
-    assert "| rpcfw, handler builds its result | 80 | 1.50x |" in page
+    assert "| rpcfw, handler suspends | 2.0x |" in page
+    assert "| rpcfw, handler builds its result | 1.5x |" in page
 
 
 @pytest.mark.parametrize(("rate", "is_shown"), [(30, True), (10, False)])
@@ -87,7 +93,7 @@ def test_each_section_names_the_machine_and_the_version():
 
 def test_the_figures_of_the_readme_are_those_of_the_committed_results():
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert with_headline(readme, load(ROOT / "benchmarks/results/latest.json")) == readme
+    assert with_headline(readme, load(ROOT / "benchmarks/results/latest.json"), manual()) == readme
     section = readme.partition("## Performance")[2].partition("\n## ")[0]
     prose = re.sub(r"(?s)<!-- headline -->.*<!-- end of headline -->", "", section)
     assert "(docs/internals/benchmarks.md)" in prose
@@ -100,15 +106,46 @@ def test_the_manual_has_measured_figures_only_between_markers():
     assert re.findall(r"[\d.]+(?:x\b|%| µs| ms\b| times)|!\[.*", prose) == []
 
 
-def test_each_table_goes_between_its_own_markers():
+def test_a_section_that_was_not_measured_says_so():
+    page = "".join(
+        f"<!-- {name} -->\nold\n<!-- end of {name} -->\nprose\n" for name in ("summary", "production")
+    )
+    _, production, _ = filled(page, made_up({})).split("prose")
+    assert production == "\n<!-- production -->\n\nNot measured in this run.\n\n<!-- end of production -->\n"
+
+
+def test_the_full_report_shows_cpu_times_and_their_ratios_in_separate_tables():
     results = made_up({})
     results.series.append(series("HTTP", "GET", {RPCFW: [10], "BlackSheep": [20], "Django-Bolt": []}))
-    page = "".join(
-        f"<!-- {name} -->\nold\n<!-- end of {name} -->\nprose\n" for name in ("summary", "HTTP", "gRPC")
-    )
-    _, http, grpc, _ = filled(page, results).split("prose")
-    assert "| GET | 10.0 µs | 20.0 µs | not measured | 0.50x |" in http
-    assert grpc == "\n<!-- gRPC -->\n\nNot measured in this run.\n\n<!-- end of gRPC -->\n"
+    lines = all_figures(results).splitlines()
+    assert "| GET | 10.0 µs | 20.0 µs | not measured |" in lines
+    assert "| GET | 0.50x | 0.50x to 0.50x |" in lines
+
+
+def test_the_headline_has_one_rate_in_a_row_and_a_distant_call_even_if_it_is_slower():
+    row = distance.Row(100, "small call (ms)", {"native": [1250], "gRPC": [1], "grpcio": [1000]})
+    table = distance.table([row], 200, "Measured elsewhere.").markdown()
+    page = f"<!-- distance: table -->\n{table}\n<!-- end of distance: table -->"
+    found = headline(complete_run(), page)
+    assert found.rows[-2][1:] == ["10 calls/s", "grpc.aio", "1.0x", "1.0x to 1.0x"]
+    assert found.rows[-1][1:] == ["1,250 ms", "grpc.aio", "0.80x", ""]
+    assert found.note.endswith("Distant call: Measured elsewhere.")
+
+
+def test_the_headline_requires_the_table_of_distance():
+    with pytest.raises(ValueError, match="needs the small call at 100 ms"):
+        headline(complete_run(), "# Benchmarks")
+
+
+@pytest.mark.parametrize(
+    "page",
+    ["README.md", "docs/internals/benchmarks.md", "benchmarks/README.md", "benchmarks/results/README.md"],
+)
+def test_a_page_has_ratios_with_two_digits_and_explains_medians_once(page):
+    text = (ROOT / page).read_text(encoding="utf-8")
+    ratios = re.findall(r"\b(\d[\d.,]*)x\b", text)
+    assert [ratio for ratio in ratios if times(float(ratio.replace(",", ""))) != f"{ratio}x"] == []
+    assert " ".join(text.split()).count("medians of the rounds") == 1
 
 
 def test_the_tables_name_existing_subjects():
@@ -126,9 +163,7 @@ def test_blocking_calls_are_compared_with_pyro5_and_an_unmeasured_table_is_kept(
     page.write_text(section("blocking calls") + section("startup"))
     write_script_tables(results, page)
     text = page.read_text(encoding="utf-8")
-    assert (
-        "| rpcfw, blocking stub | 150 µs | 0.75x | 0.75x to 0.75x | 120 µs | 1.20x | 1.20x to 1.20x |" in text
-    )
+    assert "| rpcfw, blocking stub | 150 µs | 0.75x | 0.75x to 0.75x | 120 µs | 1.2x | 1.2x to 1.2x |" in text
     assert text.endswith(section("startup"))
 
 

@@ -5,7 +5,7 @@ from benchmarks.references import __main__ as references
 from benchmarks.subject import WARM_UP
 
 
-@pytest.mark.parametrize(("rpyc", "verdict", "status"), [(20, "5.00x", 0), (25, "4.00x", 1)])
+@pytest.mark.parametrize(("rpyc", "verdict", "status"), [(20, "5.0x", 0), (25, "4.0x", 1)])
 def test_the_median_ratio_must_reach_the_target_for_both_libraries(
     monkeypatch, capsys, rpyc, verdict, status
 ):
@@ -13,8 +13,8 @@ def test_the_median_ratio_must_reach_the_target_for_both_libraries(
     monkeypatch.setattr(references, "measure", lambda *_: rates)
     assert references.main([]) == status
     rows = [line.split() for line in capsys.readouterr().out.splitlines()[2:6]]
-    assert [(row[0], row[1], row[4], row[-1]) for row in rows[2:]] == [
-        ("callbacks", "Pyro5", "10.0x", "met"),
+    assert [(row[0], row[1], row[3], row[-1]) for row in rows[2:]] == [
+        ("callbacks", "Pyro5", "10x", "met"),
         ("callbacks", "RPyC", verdict, "missed" if status else "met"),
     ]
 

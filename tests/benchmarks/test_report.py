@@ -34,7 +34,7 @@ def found(results: Results, id: str) -> dict[str, Criterion]:
 
 def test_every_figure_is_shown_with_its_ratios() -> None:
     row = next(line for line in whole(example()).splitlines() if line.strip().startswith("grpc.aio"))
-    assert row.split() == ["grpc.aio", "8", "0.040x", "30.0x", "0%"]
+    assert row.split() == ["grpc.aio", "8", "0.040x", "30x", "0%"]
 
 
 def test_throughput_is_labelled_in_a_latency_table() -> None:
@@ -140,13 +140,10 @@ def test_the_chart_of_protocols_shows_the_peer_with_the_least_server_time() -> N
     }
 
 
+def test_ratios_have_two_significant_digits() -> None:
+    ratios = (None, 0.0034, 0.0996, 0.456, 0.996, 1.0, 9.27, 9.96, 48.3, 123.4, 1234)
+    assert " ".join(map(times, ratios)) == "- 0.0034x 0.10x 0.46x 1.0x 1.0x 9.3x 10x 48x 120x 1,200x"
+
+
 def test_figures_have_three_significant_digits() -> None:
-    assert [times(value) for value in (None, 0.0123, 0.456, 1.0, 12.34, 123.4)] == [
-        "-",
-        "0.012x",
-        "0.46x",
-        "1.00x",
-        "12.3x",
-        "123x",
-    ]
     assert [number(value) for value in (None, 1.234, 12.34, 1234.5)] == ["-", "1.23", "12.3", "1,234"]

@@ -5,7 +5,7 @@ from benchmarks.sagas import __main__ as sagas
 from benchmarks.sagas import postgresql
 
 
-@pytest.mark.parametrize(("rate", "ratio", "is_met"), [(100, "1.00x", True), (125, "0.80x", False)])
+@pytest.mark.parametrize(("rate", "ratio", "is_met"), [(100, "1.0x", True), (125, "0.80x", False)])
 def test_rpcfw_must_match_the_fastest_configuration_of_dbos(capsys, rate, ratio, is_met):
     rates = {"rpcfw": [100] * 3, "rpcfw, other": [200] * 3, "DBOS, a": [1, rate, 999], "DBOS, b": [50] * 3}
     samples = {name: [sagas.Sample(each, 1, 1) for each in own] for name, own in rates.items()}

@@ -56,7 +56,7 @@ def test_a_plain_run_prints_the_table_and_leaves_the_manual_alone(turns, capsys)
     output = " ".join(capsys.readouterr().out.split())
     assert "Unix socket 1,000 50.0 µs 2.00 µs 3.00 µs 0.25x" in output
     assert "One-way, UDP 1,000 - 2.00 µs 3.00 µs 0.25x" in output
-    assert "One-way, UDP: the server uses 0.50 times" in output
+    assert "One-way, UDP: the server uses 0.50x" in output
     assert "Unix socket" in ElementTree.parse(command.PICTURE).getroot().itertext()
     assert command.PAGE.read_bytes() == before
 
@@ -78,8 +78,10 @@ def test_json_goes_to_standard_output_or_a_file(turns, capsys, tmp_path):
 
 def test_the_published_table_survives_the_main_benchmark(turns):
     assert command.main(["--publish"]) == 0
-    assert "| TLS | 1.00x |" in page.filled(command.PAGE.read_text("utf-8"), made_up({}))
-    assert "medians of 7 rounds" in command.PAGE.read_text("utf-8").partition("<!-- transports: table -->")[2]
+    assert "| TLS | 1.0x |" in page.filled(command.PAGE.read_text("utf-8"), made_up({}))
+    section = command.PAGE.read_text("utf-8").split("transports: table -->")[1]
+    assert "Measured in 7 rounds" in section
+    assert section.count("One-way, TCP") == 1
 
 
 def test_the_manual_shows_each_transport_relative_to_tcp():
@@ -90,7 +92,7 @@ def test_the_manual_shows_each_transport_relative_to_tcp():
     tcp = row("TCP", SAMPLES[Case.RPCFW])
     tls = row("TLS", Sample(500, 1.0, client_cpu_s=0.006, server_cpu_s=0.003))
     assert report.relative_table([tls], tcp).rows == [
-        ["TLS", "0.50x", "0.50x to 0.50x", "1.00x", "3.00x", "4.00x", "0.12x"]
+        ["TLS", "0.50x", "0.50x to 0.50x", "1.0x", "3.0x", "4.0x", "0.12x"]
     ]
 
 
