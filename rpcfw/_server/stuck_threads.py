@@ -12,7 +12,7 @@ from rpcfw._server.thread_pool import Job, ThreadPool
 
 logger = get_logger("rpcfw")
 
-_EARLY_S: Final = 0.25
+_EARLY_S: Final = 0.05
 """A client cancels its call when it times out, which can be this long before the deadline on the server."""
 _left_running = weakref.WeakKeyDictionary[Job, str]()
 """The jobs that a shutdown has stopped waiting for, each with the name of its method."""

@@ -14,6 +14,7 @@ import pytest
 import rpcfw
 from rpcfw import ConnectionLimits, ConnectionOptions, Limits
 from rpcfw._core.limits import has_growing_windows
+from rpcfw._protocols.grpc.http2.turns import Turns
 from rpcfw.config import Options
 from rpcfw.grpc import Grpc
 from rpcfw.testing import Conditions, simulate
@@ -334,6 +335,40 @@ def test_a_grpc_call_and_a_short_stream_pass_large_messages(method):
                 await link.transfer("download" if method == "export" else "upload", read_all, 3, 10)
 
     on_link("grpc", scenario, SLOW, ConnectionLimits(window_bytes=4 * MIB))
+
+
+def test_paused_grpc_downloads_cost_other_calls_nothing_and_can_continue():
+    async def scenario(link):
+        downloads = [link.stub.download(3, MIB) for _ in range(20)]
+        for each in downloads:
+            await anext(each)
+        await asyncio.sleep(5)
+        with mock.patch.object(Turns, "_submit_from") as scan:
+            await link.stub.export(1)
+        assert not scan.called
+        assert [len([item async for item in each]) for each in downloads] == [2] * 20
+
+    on_link("grpc", scenario, NEAR)
+
+
+@pytest.mark.parametrize("opening", ["update", "settings"])
+def test_a_stalled_grpc_message_continues_however_its_window_opens(opening):
+    async def scenario(link):
+        peer = await Peer.open("tcp://far:7000", auto_window_update=False)
+        peer.engine.set_local_window_size(16 * MIB)
+        codec = codec_of(Shelf, "export")
+        stream = peer.start(codec.path, framed(codec.encode_request((MIB,))))
+        peer.flush()
+        await asyncio.sleep(1)
+        assert not peer.streams[stream].ended.is_set()
+        if opening == "update":
+            peer.engine.set_local_window_size(2 * MIB, stream_id=stream)
+        else:
+            peer.engine.update_settings({ngh2.Setting.INITIAL_WINDOW_SIZE: 2 * MIB})
+        assert (await asyncio.wait_for(peer.response(stream), 5)).code == "OK"
+        peer.close()
+
+    on_link("grpc", scenario, NEAR)
 
 
 def test_turns_let_large_items_use_the_whole_of_a_fixed_window():

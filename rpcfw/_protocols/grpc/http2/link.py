@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import contextvars
 import enum
+import itertools
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
@@ -277,7 +278,7 @@ class Http2Link(asyncio.BufferedProtocol):
     def reset(self, stream: int, code: ResetCode) -> None:
         """Close a stream immediately, and discard its unsent data."""
         self._may_leak = True
-        self._waiting.pop(stream, None)
+        self._turns.discard(stream)
         self._withheld.pop(stream, None)
         self._control(self._engine.reset_stream, stream, int(code))
 
@@ -362,8 +363,12 @@ class Http2Link(asyncio.BufferedProtocol):
         # Sending also produces events, such as the end of a stream after its last frame.
         self._dispatch()
         if self._blocked:
-            for stream in [stream for stream in self._blocked if self.unsent(stream) < QUEUED_BYTES]:
-                self._blocked.pop(stream).notify()
+            self._wake_senders()
+
+    def _wake_senders(self) -> None:
+        movable = itertools.filterfalse(self._turns.stalled.__contains__, self._blocked)
+        for stream in [stream for stream in movable if self.unsent(stream) < QUEUED_BYTES]:
+            self._blocked.pop(stream).notify()
 
     def write_headers(self) -> None:
         """Write the headers of queued requests although the transport is full. ngh2 puts them ahead of all data."""
@@ -434,6 +439,7 @@ class Http2Link(asyncio.BufferedProtocol):
             self.on_lost()
             self.streams.clear()
             self._waiting.clear()
+            self._turns.stalled.clear()
             self._withheld.clear()
             while self._blocked:
                 self._blocked.popitem()[1].notify()
@@ -495,8 +501,10 @@ class Http2Link(asyncio.BufferedProtocol):
         streams = self.streams
         event: Any
         for event in self._engine.events():
-            # Window updates need no handling. They are tested first, because grpcio sends two for each call.
+            # Window updates are tested first, because grpcio sends two for each call.
             if (kind := type(event)) is WindowUpdated:
+                if self._waiting:
+                    self._turns.stalled.discard(event.stream_id)
                 continue
             if kind is DataReceived:
                 if (stream := streams.get(event.stream_id)) is not None:
@@ -505,7 +513,7 @@ class Http2Link(asyncio.BufferedProtocol):
                     self.consume(event.stream_id, len(event.data))
             elif kind is StreamClosed:
                 if self._waiting:
-                    self._waiting.pop(event.stream_id, None)
+                    self._turns.discard(event.stream_id)
                 if (stream := streams.pop(event.stream_id, None)) is not None:
                     code = event.error_code
                     stream.on_closed(UNPROCESSED if code and self._is_unprocessed(event) else code)
@@ -533,6 +541,7 @@ class Http2Link(asyncio.BufferedProtocol):
     def _on_control(self, event: Any) -> None:
         if isinstance(event, ngh2.SettingsReceived):
             settings = self._engine.remote_settings
+            self._turns.stalled.clear()  # the settings can enlarge every window
             self.allows_pings = event.settings.get(ALLOWS_PINGS, self.allows_pings) == 1
             if self.allows_pings or _C_CORE in event.settings:
                 self.may_be_proxy = False

@@ -10,6 +10,7 @@ all finish last, and would all need the receiver's memory at the same time.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections import deque
 from collections.abc import Sequence
 from typing import Final
@@ -39,14 +40,17 @@ class Turns:
     """The data that waits for its turn.
 
     Attributes:
-        waiting: The data of each stream, in the order of the turns. Remove a stream to discard its data.
+        waiting: The data of each stream, in the order of the turns.
+        stalled: The waiting streams whose window is used up. They are skipped, so that paused readers do not slow
+            down every write. Remove a stream when its window may have grown.
     """
 
-    __slots__ = ("_engine", "waiting")
+    __slots__ = ("_engine", "stalled", "waiting")
 
     def __init__(self, engine: ngh2.Connection) -> None:
         self._engine = engine
         self.waiting: dict[int, _Transfer] = {}
+        self.stalled: set[int] = set()
 
     def add(self, stream: int, data: bytes, trailers: _Trailers | None) -> None:
         """Queue data behind the stream's earlier data. The stream ends unless `trailers` is None."""
@@ -56,6 +60,11 @@ class Turns:
         transfer.size += len(data)
         transfer.trailers = trailers
 
+    def discard(self, stream: int) -> None:
+        """Drop the data of a stream that has ended."""
+        self.waiting.pop(stream, None)
+        self.stalled.discard(stream)
+
     def size_of(self, stream: int) -> int:
         """Return the number of bytes of a stream that wait for a turn."""
         transfer = self.waiting.get(stream)
@@ -63,10 +72,15 @@ class Turns:
 
     def submit_next(self, max_bytes: int) -> int:
         """Pass ngh2 up to `max_bytes` from the streams whose turn it is, and return the size."""
+        if len(self.stalled) == len(self.waiting):
+            return 0
         # Large messages keep their place, so half of each turn goes to the other data first.
-        others = [stream for stream, transfer in self.waiting.items() if not transfer.is_large_message]
+        others = [stream for stream in self._movable() if not self.waiting[stream].is_large_message]
         size = self._submit_from(others, max_bytes // 2)
-        return size + self._submit_from([*self.waiting], max_bytes - size)
+        return size + self._submit_from(self._movable(), max_bytes - size)
+
+    def _movable(self) -> list[int]:
+        return [*itertools.filterfalse(self.stalled.__contains__, self.waiting)]
 
     def _submit_from(self, streams: list[int], max_bytes: int) -> int:
         size = 0
@@ -78,8 +92,10 @@ class Turns:
                 # none of its data would cause short frames, after which the peer returns only half of its window.
                 if self._engine.queued_body_size(stream) < TURN_BYTES:
                     size += self._submit(stream, max_bytes - size)
+                elif self._engine.stream_remote_window_size(stream) <= 0:
+                    self.stalled.add(stream)
             except ngh2.NGH2Error:  # the stream has closed
-                self.waiting.pop(stream, None)
+                self.discard(stream)
         return size
 
     def _submit(self, stream: int, max_bytes: int) -> int:
