@@ -40,7 +40,10 @@ _MAX_HOST_ADDRESSES = 16
 _GAP_S = 0.05
 """Minimum time between snapshots, so that bursts of changes are combined."""
 _OPTIONS = frozenset({"ttl_s", "timeout_s", "group"})
-_ONLY_THIS_HOST = "zeroconf:// only covers this host; for a network, use zeroconf://all on both sides"
+_ONLY_THIS_HOST = (
+    "check that a server is registered with the same URL; "
+    "zeroconf:// only covers this host, so for a network, use zeroconf://all on both sides"
+)
 
 
 class ZeroconfRegistry:
