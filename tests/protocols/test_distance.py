@@ -433,3 +433,16 @@ def test_only_the_default_window_grows_and_copies_keep_that():
     assert default.window_bytes == FIXED.window_bytes
     assert not has_growing_windows(FIXED)
     assert not has_growing_windows(dataclasses.replace(default, window_bytes=256 * KIB))
+
+
+def test_a_large_request_keeps_its_data_while_its_headers_are_queued():
+    engine = ngh2.Connection(ngh2.Role.CLIENT)
+    engine.initiate_connection()
+    head = {b":method": b"POST", b":scheme": b"http", b":authority": b"far", b":path": b"/"}
+    stream = engine.send_request([*head.items()])
+    turns = Turns(engine)
+    turns.add(stream, bytes(MIB), ())
+    for _ in range(3):
+        turns.submit_next(256 * KIB)
+    assert engine.queued_body_size(stream) + turns.size_of(stream) == MIB
+    assert not turns.stalled

@@ -92,11 +92,17 @@ class Turns:
                 # none of its data would cause short frames, after which the peer returns only half of its window.
                 if self._engine.queued_body_size(stream) < TURN_BYTES:
                     size += self._submit(stream, max_bytes - size)
-                elif self._engine.stream_remote_window_size(stream) <= 0:
+                elif self._has_no_window(stream):
                     self.stalled.add(stream)
             except ngh2.NGH2Error:  # the stream has closed
                 self.discard(stream)
         return size
+
+    def _has_no_window(self, stream: int) -> bool:
+        try:
+            return self._engine.stream_remote_window_size(stream) <= 0
+        except ngh2.StreamUnavailableError:  # its headers are still queued, so no window update would release it
+            return False
 
     def _submit(self, stream: int, max_bytes: int) -> int:
         """Pass ngh2 up to `max_bytes` of a stream, and return the size."""
