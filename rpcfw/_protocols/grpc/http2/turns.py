@@ -101,8 +101,8 @@ class Turns:
     def _has_no_window(self, stream: int) -> bool:
         try:
             return self._engine.stream_remote_window_size(stream) <= 0
-        except ngh2.StreamUnavailableError:  # its headers are still queued, so no window update would release it
-            return False
+        except ngh2.StreamUnavailableError:
+            return False  # its headers are still queued, so no window update would release it
 
     def _submit(self, stream: int, max_bytes: int) -> int:
         """Pass ngh2 up to `max_bytes` of a stream, and return the size."""
