@@ -430,9 +430,8 @@ class Client(ReplicationAware, PinAware):
 
     def _open_built_in_registry(self, url: str) -> Registry:
         """Open an ``rpcfw://`` URL. Unlike `open_registry`, this accepts a name, which the client then follows."""
-        following = importlib.import_module(
-            "rpcfw.naming.following"
-        )  # a higher layer, like any registry plugin
+        # This module is in a higher layer, so it is loaded by name, like any registry plugin.
+        following = importlib.import_module("rpcfw.naming.following")
         registry: Registry = following.open_for_client(url, self._transports)
         return registry
 

@@ -61,7 +61,7 @@ class Binding:
 
     @property
     def lost(self) -> str:
-        """Why this server has lost the name for good, or an empty string if no registry has said so yet."""
+        """Why this server has permanently lost the name, or an empty string if no registry has said so yet."""
         return self._held.lost if self._held is not None else ""
 
     async def __aenter__(self) -> Self:

@@ -448,7 +448,7 @@ class StreamingCall(ClientCall):
             self._owed_bytes = 0
 
     def _end(self, *, reset: bool) -> None:
-        # The caller may never read the rest or close the stream, and the connection's window must not shrink for good.
+        # The caller may never read the rest or close the stream, which must not shrink the connection's window.
         self._return_window()
         super()._end(reset=reset)
 
