@@ -2,8 +2,8 @@
 
     python -m benchmarks.instructions [--calls 3200] [--nodes 1] [--checkout FOLDER] [--profile FOLDER] [ROW ...]
 
-Unlike times, counts hardly depend on other programs. Unlike `steps`, they include C code. Work of the operating system
-is not included. The exit status is 1 if a target is missed.
+Unlike times, counts hardly depend on other programs. They include C code, but not the work of the operating
+system. The exit status is 1 if a target is missed.
 """
 
 from __future__ import annotations

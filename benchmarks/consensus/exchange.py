@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
+import os
 import sys
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from benchmarks.drive import WARM_UP_S, thinned
-from benchmarks.overload import cpu_s
 from benchmarks.subject import Sample
 
 
@@ -49,4 +49,11 @@ async def answer_tasks(run: Callable[[int, float], Awaitable[list[float]]]) -> N
 
 
 def _used_s(processes: list[int]) -> float:
-    return sum(map(cpu_s, processes))
+    return sum(map(_cpu_s, processes))
+
+
+def _cpu_s(pid: int) -> float:
+    """Return the CPU time that a process has used, according to Linux."""
+    with open(f"/proc/{pid}/stat") as file:
+        fields = file.read().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

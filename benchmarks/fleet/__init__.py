@@ -1,1 +1,0 @@
-"""What a large number of instances costs a client."""
