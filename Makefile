@@ -15,7 +15,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo shop documents conduit test test-slow test-integration test-peers test-long test-stalled test-windows test-lowest test-newest test-newest-servers test-all-pythons pythons servers peers check docs build clean
+.PHONY: help demo shop documents conduit test test-slow test-integration test-peers test-long test-stalled test-windows test-lowest test-newest test-newest-servers test-all-pythons pythons servers peers check docs build clean compare
 
 ##@ Start here
 demo: env-http ## search servers are stopped, restarted and killed while every call succeeds (ARGS=--stay keeps the console up)
