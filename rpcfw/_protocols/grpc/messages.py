@@ -105,8 +105,7 @@ class MessageReader:
             self._missing, self.pending = self._missing - start, self.pending + start
             if self._missing:
                 return
-            message, self._parts, self.pending = b"".join(self._parts), [], 0
-            yield self._decompress(message, self._flags) if self._flags else message
+            yield self._join_parts()
         elif self._prefix:
             data, self._prefix, self.pending = self._prefix + data, b"", 0
         size = len(data)
@@ -128,6 +127,13 @@ class MessageReader:
         if start < size:
             self._prefix = bytes(data[start:])
             self.pending = size - start
+
+    def _join_parts(self) -> bytes:
+        """Return the message whose last part has arrived."""
+        message = b"".join(self._parts)
+        self._parts = []
+        self.pending = 0
+        return self._decompress(message, self._flags) if self._flags else message
 
     def finish(self) -> None:
         """Raise RpcError if the body ended in the middle of a message."""

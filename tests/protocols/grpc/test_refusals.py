@@ -183,3 +183,30 @@ async def test_a_node_whose_next_connection_fails_goes_down():
 def test_calls_per_connection_must_be_a_positive_integer(url, value):
     with pytest.raises(ValueError, match=f"calls_per_connection must be a positive integer, got '{value}'"):
         rpcfw.connect(f"{url}?calls_per_connection={value}")
+
+
+NGINX = {ngh2.Setting.MAX_CONCURRENT_STREAMS: 128}
+
+
+def fail_first(peer, stream):
+    if stream == 1:
+        peer.respond(stream, {**RESPONSE, "grpc-status": Code.NOT_FOUND.value})
+
+
+@pytest.mark.parametrize(
+    ("settings", "script", "margin"),
+    [(NGINX, None, 4), (NGINX | RPCFW, None, 0), (NGINX, fail_first, 0)],
+    ids=["cancelled at a proxy", "cancelled at a server", "failed"],
+)
+@virtual_time
+async def test_a_cancellation_leaves_some_streams_of_a_proxy_unused_for_a_while(settings, script, margin):
+    async with scripted(script or (lambda *_: None), settings, timeout_s=60) as (client, peers):
+        lab = client.stub(Lab)
+        with contextlib.suppress(TimeoutError, rpcfw.RpcError):
+            await asyncio.wait_for(lab.echo(), 1)
+        calls = [asyncio.ensure_future(lab.echo()) for _ in range(200)]
+        await asyncio.sleep(4)
+        assert count_requests(peers) == 1 + 128 - margin
+        await asyncio.sleep(2)
+        assert count_requests(peers) == 1 + 128
+    await asyncio.gather(*calls, return_exceptions=True)

@@ -7,7 +7,7 @@ import contextlib
 import functools
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from email.utils import formatdate
 from typing import Any, Final
 
@@ -160,21 +160,39 @@ class Http2Exchange(Exchange):
     def is_loopback(self) -> bool:
         return self._connection.settings.is_loopback
 
-    def send(self, headers: RawHeaders | None, data: bytes, trailers: RawHeaders | None) -> None:
-        """Send encoded parts of the response. It ends unless `trailers` is None. See `Http2Link.send`."""
+    def send_headers(self, headers: RawHeaders, *, is_last: bool = False) -> None:
+        """Send the encoded headers of the response."""
         if not self.finished:
             self.started = True
-            self._connection.send(self._stream, headers, data, trailers)
-            if trailers is not None:
-                self.finished = True
-                self.listener = None
-                if self._is_paused:
-                    self.resume_body()
+            self._connection.send_headers(self._stream, headers, is_last=is_last)
+            if is_last:
+                self._finish()
             else:
                 self.is_streaming = True
 
+    def send_last(self, data: bytes, trailers: RawHeaders = ()) -> None:
+        """End the response with the rest of its body, and any encoded trailers."""
+        if not self.finished:
+            self._connection.send_last(self._stream, data, trailers)
+            self._finish()
+
+    def send_whole(self, headers: RawHeaders, parts: Sequence[bytes], trailers: RawHeaders = ()) -> None:
+        """Send a whole encoded response of any size. Unlike a stream, it must be read within the stall timeout."""
+        if not self.finished:
+            self.send_headers(headers)
+            self.is_streaming = False
+            for part in parts[:-1]:
+                self._connection.send_data(self._stream, part)
+            self.send_last(parts[-1], trailers)
+
+    def _finish(self) -> None:
+        self.finished = True
+        self.listener = None
+        if self._is_paused:
+            self.resume_body()
+
     def send_unary(self, headers: RawHeaders, data: bytes, trailers: RawHeaders) -> None:
-        """Send a whole encoded response. The headers, data and trailers must not be empty."""
+        """Send a whole small encoded response. The headers, data and trailers must not be empty."""
         if self.finished:
             return
         self.started = self.finished = True
@@ -199,19 +217,22 @@ class Http2Exchange(Exchange):
         head = self._head(status, headers)
         if status not in (204, 304):
             head = [*head, (b"content-length", b"%d" % len(body))]
-        self.send(head, b"" if self.method == "HEAD" or status in (204, 304) else body, ())
+        if body and self.method != "HEAD" and status not in (204, 304):
+            self.send_whole(head, [body])
+        else:
+            self.send_headers(head, is_last=True)
 
     def start(self, status: int, headers: Headers) -> None:
         # If the client is waiting for 100 Continue, that must precede the response headers.
         self.resume_body()
-        self.send(self._head(status, headers), b"", None)
+        self.send_headers(self._head(status, headers))
 
     def write(self, data: bytes) -> None:
-        if self.method != "HEAD":
-            self.send(None, data, None)
+        if self.method != "HEAD" and not self.finished:
+            self._connection.send_data(self._stream, data)
 
     def end(self, trailers: Headers = ()) -> None:
-        self.send(None, b"", encode_headers(trailers))
+        self.send_last(b"", encode_headers(trailers))
 
     def abort(self) -> None:
         if not self.finished or self._connection.unsent(self._stream):
