@@ -1,145 +1,33 @@
-"""Flow control windows grow on a distant link, and the transfers of a gRPC connection take turns."""
+"""Flow control windows grow on a distant link."""
 
 import asyncio
-import contextlib
 import copy
 import dataclasses
 import gc
 from collections.abc import AsyncIterator
-from unittest import mock
 
-import ngh2
 import pytest
 
 import rpcfw
-from rpcfw import ConnectionLimits, ConnectionOptions, Limits
+from rpcfw import ConnectionLimits
 from rpcfw._core.limits import has_growing_windows
-from rpcfw._protocols.grpc.http2.turns import Turns
 from rpcfw.config import Options
-from rpcfw.grpc import Grpc
-from rpcfw.testing import Conditions, simulate
-from rpcfw.testing._network import tcp
-from tests.protocols.grpc.raw import Peer, codec_of, framed
+from rpcfw.testing import Conditions
+from tests.protocols.simulated_link import (
+    FAR,
+    FIXED,
+    KIB,
+    MIB,
+    NEAR,
+    ROUND_TRIP_S,
+    both_directions,
+    both_protocols,
+    on_link,
+    read,
+    read_all,
+    running,
+)
 from tests.seed import seeded_rng
-
-KIB, MIB = 1024, 1024 * 1024
-ROUND_TRIP_S = 0.1
-FAR = Conditions(latency_s=ROUND_TRIP_S / 2, bandwidth_bytes_s=25_000_000)
-NEAR = Conditions(latency_s=0.001, bandwidth_bytes_s=25_000_000)
-SLOW = Conditions(latency_s=0.001, bandwidth_bytes_s=5_000_000)
-FIXED = ConnectionLimits(window_bytes=256 * KIB)
-
-both_protocols = pytest.mark.parametrize("scheme", ["tcp", "grpc"])
-both_directions = pytest.mark.parametrize("direction", ["download", "upload"])
-
-
-@rpcfw.service("tests.distance.Shelf")
-class Shelf:
-    def __init__(self):
-        self.produced_bytes = 0
-        self.reader = None
-        self.notes = []
-
-    async def download(self, items: int, item_bytes: int, fails: bool = False) -> AsyncIterator[bytes]:
-        for number in range(items):
-            self.produced_bytes += item_bytes
-            yield bytes([number % 256]) * item_bytes
-        if fails:
-            raise rpcfw.RpcError(rpcfw.Code.ABORTED, "the producer failed")
-
-    async def upload(self, content: AsyncIterator[bytes]) -> None:
-        await self.reader(content)
-
-    async def export(self, size: int) -> bytes:
-        return bytes(size)
-
-    async def store(self, data: bytes) -> None: ...
-
-    @rpcfw.method(oneway=True)
-    async def note(self, number: int, data: bytes) -> None:
-        self.notes.append(number)
-
-
-class Link:
-    """A client and a server in a simulation."""
-
-    def __init__(self, simulation, server, shelf, client):
-        self.simulation, self.server, self.shelf, self.client = simulation, server, shelf, client
-        self.stub = client.stub(Shelf)
-        (self.connection,) = client.channels[0].connections
-
-    @property
-    def now(self):
-        return self.simulation.elapsed_s
-
-    @property
-    def used_bytes(self):
-        """The memory that both sides have reserved."""
-        session = self.connection.session
-        budget = getattr(session, "budget", None) or self.connection.budget
-        return budget.used + self.server._resources.budget.used
-
-    async def transfer(self, direction, reader, items=100_000, item_bytes=32 * KIB, fails=False):
-        """Send a stream to `reader`, which runs on the receiving side."""
-        if direction == "download":
-            await reader(self.stub.download(items, item_bytes, fails))
-        else:
-            self.shelf.reader = reader
-            await self.stub.upload(self.shelf.download(items, item_bytes, fails))
-
-    async def duration_s(self, awaitable):
-        began = self.now
-        await awaitable
-        return self.now - began
-
-
-def on_link(scheme, scenario, conditions=FAR, connection=None, max_memory_bytes=512 * MIB):
-    """Simulate `scenario(link)`, and return its result."""
-    connection, shelf, servers = connection or ConnectionLimits(), Shelf(), []
-
-    async def serve(host):
-        limits = Limits(connection=connection, max_memory_bytes=max_memory_bytes)
-        protocols = [Grpc(reflection=False)]
-        async with rpcfw.serve(shelf, listen="tcp://far:7000", limits=limits, protocols=protocols) as server:
-            servers.append(server)
-            await server.wait_closed()
-
-    async def main(simulation):
-        simulation.host("far", serve)
-        await asyncio.sleep(1)
-        options = ConnectionOptions(settings=connection, max_memory_bytes=max_memory_bytes)
-        async with rpcfw.connect(
-            f"{scheme}://far:7000", options=options, timeout_s=600, retry=None
-        ) as client:
-            await client.ready(Shelf)
-            return await scenario(Link(simulation, servers[0], shelf, client))
-
-    # The simulated kernel does not tune its buffers, whose usual size would limit a distant link.
-    size = tcp.SEND_BUFFER_BYTES if conditions is SLOW else 16 * MIB
-    with mock.patch.multiple(tcp, SEND_BUFFER_BYTES=size, RECEIVE_BUFFER_BYTES=size):
-        return simulate(main, seed=1, permute=False, conditions=conditions)
-
-
-async def read(content, items):
-    for _ in range(items):
-        await anext(content)
-
-
-async def read_all(content):
-    async for _ in content:
-        pass
-
-
-@contextlib.asynccontextmanager
-async def running(*coroutines):
-    tasks = [asyncio.create_task(each) for each in coroutines]
-    try:
-        yield
-        assert not any(task.done() for task in tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
 
 
 @both_protocols
@@ -300,129 +188,6 @@ def test_the_budget_is_whole_however_a_stream_ends(scheme, direction):
     on_link(scheme, scenario)
 
 
-@pytest.mark.parametrize("item_bytes", [4 * KIB, 300 * KIB])
-@both_directions
-def test_a_grpc_call_is_answered_beside_transfers_that_fill_the_link(direction, item_bytes):
-    async def scenario(link):
-        counts = []
-
-        async def reader(content):
-            counts.append(count := [0])
-            async for item in content:
-                assert item == bytes([count[0] % 256]) * item_bytes
-                count[0] += 1
-
-        async with running(*(link.transfer(direction, reader, item_bytes=item_bytes) for _ in range(8))):
-            await asyncio.sleep(1)
-            async with asyncio.timeout(1):
-                await link.stub.store(b"a")
-            await asyncio.sleep(1)
-            assert len(counts) == 8
-            assert min(counts)[0] * 2 >= max(counts)[0]
-
-    on_link("grpc", scenario, SLOW)
-
-
-@pytest.mark.parametrize("method", ["export", "store"])
-def test_a_grpc_call_and_a_short_stream_pass_large_messages(method):
-    async def scenario(link):
-        argument = 8 * MIB if method == "export" else bytes(8 * MIB)
-        async with running(*(getattr(link.stub, method)(argument) for _ in range(4))):
-            await asyncio.sleep(0.5)
-            async with asyncio.timeout(1):
-                await link.stub.store(b"a")
-            async with asyncio.timeout(1):
-                await link.transfer("download" if method == "export" else "upload", read_all, 3, 10)
-
-    on_link("grpc", scenario, SLOW, ConnectionLimits(window_bytes=4 * MIB))
-
-
-def test_paused_grpc_downloads_cost_other_calls_nothing_and_can_continue():
-    async def scenario(link):
-        downloads = [link.stub.download(3, MIB) for _ in range(20)]
-        for each in downloads:
-            await anext(each)
-        await asyncio.sleep(5)
-        with mock.patch.object(Turns, "_submit_from") as scan:
-            await link.stub.export(1)
-        assert not scan.called
-        assert [len([item async for item in each]) for each in downloads] == [2] * 20
-
-    on_link("grpc", scenario, NEAR)
-
-
-@pytest.mark.parametrize("opening", ["update", "settings"])
-def test_a_stalled_grpc_message_continues_however_its_window_opens(opening):
-    async def scenario(link):
-        peer = await Peer.open("tcp://far:7000", auto_window_update=False)
-        peer.engine.set_local_window_size(16 * MIB)
-        codec = codec_of(Shelf, "export")
-        stream = peer.start(codec.path, framed(codec.encode_request((MIB,))))
-        peer.flush()
-        await asyncio.sleep(1)
-        assert not peer.streams[stream].ended.is_set()
-        if opening == "update":
-            peer.engine.set_local_window_size(2 * MIB, stream_id=stream)
-        else:
-            peer.engine.update_settings({ngh2.Setting.INITIAL_WINDOW_SIZE: 2 * MIB})
-        assert (await asyncio.wait_for(peer.response(stream), 5)).code == "OK"
-        peer.close()
-
-    on_link("grpc", scenario, NEAR)
-
-
-def test_turns_let_large_items_use_the_whole_of_a_fixed_window():
-    async def scenario(link):
-        return await link.duration_s(read_all(link.stub.download(20, 256 * KIB)))
-
-    assert on_link("grpc", scenario, connection=FIXED) < 24 * ROUND_TRIP_S
-
-
-@pytest.mark.parametrize("method", ["export", "store"])
-def test_large_grpc_messages_finish_one_after_another(method):
-    async def scenario(link):
-        argument = 2_000_000 if method == "export" else bytes(2_000_000)
-        calls = [link.duration_s(getattr(link.stub, method)(argument)) for _ in range(10)]
-        return await asyncio.gather(*calls)
-
-    durations_s = sorted(on_link("grpc", scenario, SLOW))
-    assert durations_s[4] < 0.75 * durations_s[9]
-
-
-@pytest.mark.parametrize("window_bytes", [64 * KIB, MIB])
-def test_a_grpc_call_is_answered_if_downloads_use_up_the_window_of_the_connection(window_bytes):
-    async def scenario(link):
-        peer = await Peer.open("tcp://far:7000", settings={ngh2.Setting.INITIAL_WINDOW_SIZE: 4 * MIB})
-        peer.engine.set_local_window_size(window_bytes)
-        download, store = codec_of(Shelf, "download"), codec_of(Shelf, "store")
-        request = framed(download.encode_request((100_000, 32 * KIB, False)))
-        downloads = [peer.start(download.path, request) for _ in range(8)]
-        peer.flush()
-        await asyncio.sleep(1)
-        async with asyncio.timeout(3 * ROUND_TRIP_S):
-            assert (await peer.response(peer.start(store.path, framed(b"")))).code == "OK"
-        await asyncio.sleep(1)
-        assert all(peer.streams[stream].body for stream in downloads)
-        peer.close()
-
-    on_link("grpc", scenario)
-
-
-@pytest.mark.parametrize("is_concurrent", [False, True])
-def test_one_way_grpc_calls_keep_their_order(is_concurrent):
-    async def scenario(link):
-        calls = [link.stub.note(number, bytes(10 if number % 2 else 300 * KIB)) for number in range(8)]
-        if is_concurrent:
-            await asyncio.gather(*calls)
-        else:
-            for call in calls:
-                await call
-        await asyncio.sleep(5)
-        return link.shelf.notes
-
-    assert on_link("grpc", scenario, SLOW, ConnectionLimits(window_bytes=MIB)) == [*range(8)]
-
-
 def test_only_the_default_window_grows_and_copies_keep_that():
     default = ConnectionLimits()
     copies = dataclasses.replace(default, max_streams=5), copy.deepcopy(default)
@@ -435,14 +200,49 @@ def test_only_the_default_window_grows_and_copies_keep_that():
     assert not has_growing_windows(dataclasses.replace(default, window_bytes=256 * KIB))
 
 
-def test_a_large_request_keeps_its_data_while_its_headers_are_queued():
-    engine = ngh2.Connection(ngh2.Role.CLIENT)
-    engine.initiate_connection()
-    head = {b":method": b"POST", b":scheme": b"http", b":authority": b"far", b":path": b"/"}
-    stream = engine.send_request([*head.items()])
-    turns = Turns(engine)
-    turns.add(stream, bytes(MIB), ())
-    for _ in range(3):
-        turns.submit_next(256 * KIB)
-    assert engine.queued_body_size(stream) + turns.size_of(stream) == MIB
-    assert not turns.stalled
+@both_protocols
+@both_directions
+def test_a_producer_is_at_most_two_windows_ahead_over_grpc_and_one_natively(scheme, direction):
+    async def scenario(link):
+        leads = []
+
+        async def reader(content):
+            read_items = 0
+            for items in (2000, 1, 100, 1):
+                await read(content, items)
+                await asyncio.sleep(2)
+                read_items += items
+                leads.append(link.shelf.produced_bytes - read_items * 32 * KIB)
+
+        await link.transfer(direction, reader)
+        return max(leads)
+
+    windows = 2 if scheme == "grpc" else 1
+    assert 4 * MIB < on_link(scheme, scenario) <= windows * 8 * MIB + 256 * KIB
+
+
+@rpcfw.service("tests.distance.Row")
+class Row(rpcfw.Remote):
+    async def read(self) -> None: ...
+
+
+@rpcfw.service("tests.distance.Table")
+class Table:
+    async def rows(self, padding: int) -> AsyncIterator[tuple[rpcfw.Ref[Row], bytes]]:
+        while True:
+            yield Row(), bytes(padding)
+
+    async def pictures(self, progress: rpcfw.Ref[Row]) -> AsyncIterator[bytes]:
+        while True:
+            yield bytes(32 * KIB)
+
+
+@pytest.mark.parametrize(("method", "grows"), [("rows", False), ("pictures", True)])
+def test_a_window_keeps_its_size_only_if_the_items_contain_references(method, grows):
+    async def scenario(link):
+        table = link.client.stub(Table)
+        items = table.rows(32 * KIB) if method == "rows" else table.pictures(Row())
+        await read(items, 200)
+        return link.connection.session.grown_bytes > 0
+
+    assert on_link("tcp", scenario, other_services=[Table()]) == grows
