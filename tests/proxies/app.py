@@ -10,11 +10,18 @@ import rpcfw
 LEDGER = "ledger"
 HOLD = "hold"
 """While the working directory has a file with this name, `charge` does not return."""
+CHUNK_BYTES = 60_000
 
 
 @dataclasses.dataclass
 class OutOfStock(Exception):
     skus: list[str]
+
+
+async def count_after_pause(pause_s, chunks):
+    await anext(chunks)
+    await asyncio.sleep(pause_s)
+    return 1 + len([None async for _ in chunks])
 
 
 def write_to_ledger(order):
@@ -43,6 +50,13 @@ class Orders:
 
     async def upload(self, chunks: AsyncIterator[bytes]) -> int:
         return sum([len(chunk) async for chunk in chunks])
+
+    async def download(self, chunks: int) -> AsyncIterator[bytes]:
+        for _ in range(chunks):
+            yield bytes(CHUNK_BYTES)
+
+    async def upload_with_pause(self, pause_s: float, chunks: AsyncIterator[bytes]) -> int:
+        return await count_after_pause(pause_s, chunks)
 
     async def caller(self) -> str:
         return f"{rpcfw.http.current_request().scheme}://{rpcfw.current_call().peer}"

@@ -9,7 +9,7 @@ import pytest
 
 import rpcfw
 from tests.examples.http_clients.conftest import TIMEOUT_S
-from tests.proxies.app import HOLD, Orders, OutOfStock
+from tests.proxies.app import CHUNK_BYTES, HOLD, Orders, OutOfStock, count_after_pause
 from tests.proxies.deployment import URLS, Deployment, until
 from tests.proxies.load import Load
 
@@ -140,3 +140,24 @@ async def test_many_uploads_and_a_large_one_succeed(orders):
         for _ in range(20):
             callers.create_task(upload_repeatedly(MANY_CALLS // 20))
     assert await orders.upload(chunks(500_000)) == 2_000_000  # more than nginx's default limit of 1 MB
+
+
+async def test_a_consumer_can_pause_for_longer_than_the_default_timeouts_of_nginx(tmp_path):
+    count, pause_s = 600, 4
+    short_defaults = "send_timeout 2s; grpc_send_timeout 2s; grpc_read_timeout 2s; client_body_timeout 2s;"
+
+    async def chunks():
+        for _ in range(count):
+            yield bytes(CHUNK_BYTES)
+
+    with Deployment(tmp_path) as deployment:
+        config = tmp_path / "nginx.conf"
+        config.write_text(config.read_text().replace("\nhttp {", f"\nhttp {{ {short_defaults}"))
+        await deployment.start("nginx")
+        async with rpcfw.connect(deployment.url("grpc"), timeout_s=TIMEOUT_S, retry=None) as client:
+            orders = client.stub(Orders)
+            download = count_after_pause(pause_s, orders.download(count))
+            assert await asyncio.gather(download, orders.upload_with_pause(pause_s, chunks())) == [
+                count,
+                count,
+            ]
