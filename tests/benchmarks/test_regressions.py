@@ -113,7 +113,7 @@ def without_installation(monkeypatch):
 )
 def test_a_worse_load_or_a_lost_call_fails_the_run(monkeypatch, worse, new, status):
     burst = BurstResult.from_outcomes(outcome(), new)
-    monkeypatch.setattr(command, "compare_loads", lambda *_, **__: [LoadResult("load", {}, worse)])
+    monkeypatch.setattr(command, "compare_loads", lambda *_, **__: [LoadResult("load", {}, worse, [])])
     monkeypatch.setattr(command, "compare_bursts", lambda *_, **__: [burst])
     assert command.main([]) == status
 

@@ -26,6 +26,10 @@ class BurstResult:
     def from_outcomes(cls, old: Outcome, new: Outcome) -> Self:
         return cls(old, new, losing_methods(old, new), slower_methods(old, new))
 
+    @property
+    def fails_more_ordinary_calls(self) -> bool:
+        return self.new.ordinary_failures > self.old.ordinary_failures
+
     def __str__(self) -> str:
         changes = [
             f"{name} lost {self.old.lost(name)} -> {self.new.lost(name)} of {self.new.sent[name]}"
@@ -35,6 +39,10 @@ class BurstResult:
             f"{name} took {self.old.finished_s[name]:.1f} -> {self.new.finished_s[name]:.1f} s"
             for name in self.slower
         ]
+        if self.fails_more_ordinary_calls:
+            changes.append(
+                f"ordinary calls failed {self.old.ordinary_failures} -> {self.new.ordinary_failures} times"
+            )
         verdict = "loses more calls" if self.losing else "is slower"
         return f"seed {self.old.seed} {verdict}: {', '.join(changes)}"
 
@@ -56,7 +64,11 @@ def compare_bursts(old: Side, new: Side, seeds: range, *, verbose: bool = False)
                 progress.advance()
     finally:  # an interrupted run also shows its findings
         losing = [result for result in results if result.losing]
-        only_slower = [result for result in results if result.slower and not result.losing]
+        only_slower = [
+            result
+            for result in results
+            if (result.slower or result.fails_more_ordinary_calls) and not result.losing
+        ]
         for result in [*losing, *only_slower]:
             print(result)
     gaining = [result for result in results if losing_methods(result.new, result.old)]

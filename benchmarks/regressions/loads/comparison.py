@@ -25,24 +25,27 @@ Measure = Callable[[Load], dict[str, float]]
 
 @dataclass
 class LoadResult:
-    """All samples of a load, and the names of the measures that are worse."""
+    """All samples of a load, the measures that are worse, and those that still look worse after the last round."""
 
     load: str
     samples: dict[str, Samples]
     worse: list[str]
+    unclear: list[str]
 
     def __str__(self) -> str:
         changes = []
-        for name in self.worse:
+        for name in self.worse or self.unclear:
             samples = self.samples[name]
             changes.append(f"{name} {median(samples.old):.0f} -> {median(samples.new):.0f}")
-        return f"{self.load}: {', '.join(changes)}"
+        remark = "" if self.worse else " (may be noise)"
+        return f"{self.load}: {', '.join(changes)}{remark}"
 
 
 def compare_load(load: Load, measure_old: Measure, measure_new: Measure) -> LoadResult:
     """Run a load on both sides until a measure is worse, none looks worse, or the rounds are used up."""
     samples: dict[str, Samples] = defaultdict(Samples)
     worse: list[str] = []
+    unclear: list[str] = []
     rounds = _MAX_HEAVY_ROUNDS if load.is_heavy else _MAX_ROUNDS
     for number in range(rounds):
         if number % 2 == 0:  # neither side always runs first
@@ -56,9 +59,10 @@ def compare_load(load: Load, measure_old: Measure, measure_new: Measure) -> Load
             samples[name].new.append(new[name])
         verdicts = {name: judge(name, each) for name, each in samples.items()}
         worse = [name for name, verdict in verdicts.items() if verdict is Verdict.WORSE]
-        if worse or Verdict.UNCLEAR not in verdicts.values():
+        unclear = [name for name, verdict in verdicts.items() if verdict is Verdict.UNCLEAR]
+        if worse or not unclear:
             break
-    return LoadResult(str(load), dict(samples), worse)
+    return LoadResult(str(load), dict(samples), worse, unclear)
 
 
 def compare_loads(old: Side, new: Side, loads: list[Load], *, verbose: bool = False) -> list[LoadResult]:
@@ -79,7 +83,8 @@ def compare_loads(old: Side, new: Side, loads: list[Load], *, verbose: bool = Fa
                     worse.append(result)
                 progress.advance()
     finally:  # an interrupted run also shows its findings
-        for result in worse:
+        only_unclear = [result for result in results if result.unclear and not result.worse]
+        for result in [*worse, *only_unclear]:
             print(result)
     print(f"Loads: {len(worse)} of {len(results)} are worse ({progress.elapsed_s:.0f} s)", flush=True)
     return results

@@ -124,9 +124,8 @@ def main() -> None:
     end_with_parent()
     logging.disable()
     resource.setrlimit(resource.RLIMIT_DATA, (_PROCESS_LIMIT_BYTES, _PROCESS_LIMIT_BYTES))
-    with contextlib.suppress(
-        TimeoutError
-    ):  # the first server imports many modules, which the forks then share
+    # The first server imports many modules, which the forks then share.
+    with contextlib.suppress(TimeoutError):
         uvloop.run(asyncio.wait_for(run_server(Traffic(grid()[0])), _WARM_UP_S))
     loads = {str(load): load for load in grid()}
     greet()
