@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from unittest import mock
 
 import ngh2
 import pytest
@@ -188,25 +189,43 @@ def test_calls_per_connection_must_be_a_positive_integer(url, value):
 NGINX = {ngh2.Setting.MAX_CONCURRENT_STREAMS: 128}
 
 
-def fail_first(peer, stream):
-    if stream == 1:
-        peer.respond(stream, {**RESPONSE, "grpc-status": Code.NOT_FOUND.value})
+def never_respond(peer, stream):
+    pass
+
+
+def fail(peer, stream):
+    peer.respond(stream, {**RESPONSE, "grpc-status": Code.NOT_FOUND.value})
 
 
 @pytest.mark.parametrize(
-    ("settings", "script", "margin"),
-    [(NGINX, None, 4), (NGINX | RPCFW, None, 0), (NGINX, fail_first, 0)],
+    ("settings", "script", "reserved"),
+    [(NGINX, never_respond, 20), (NGINX | RPCFW, never_respond, 0), (NGINX, fail, 0)],
     ids=["cancelled at a proxy", "cancelled at a server", "failed"],
 )
 @virtual_time
-async def test_a_cancellation_leaves_some_streams_of_a_proxy_unused_for_a_while(settings, script, margin):
-    async with scripted(script or (lambda *_: None), settings, timeout_s=60) as (client, peers):
+async def test_a_cancelled_call_keeps_its_stream_until_a_proxy_has_answered(settings, script, reserved):
+    async with scripted(script, settings, timeout_s=60) as (client, peers):
         lab = client.stub(Lab)
-        with contextlib.suppress(TimeoutError, rpcfw.RpcError):
-            await asyncio.wait_for(lab.echo(), 1)
-        calls = [asyncio.ensure_future(lab.echo()) for _ in range(200)]
-        await asyncio.sleep(4)
-        assert count_requests(peers) == 1 + 128 - margin
-        await asyncio.sleep(2)
-        assert count_requests(peers) == 1 + 128
-    await asyncio.gather(*calls, return_exceptions=True)
+        first = asyncio.gather(*(lab.echo() for _ in range(20)), return_exceptions=True)
+        await asyncio.sleep(1)
+        (peer,) = peers
+        peer.script = never_respond
+        with mock.patch.object(peer, "flush"):  # its frames are queued
+            first.cancel()
+            await asyncio.sleep(1)
+            calls = asyncio.gather(*(lab.echo() for _ in range(200)), return_exceptions=True)
+            await asyncio.sleep(1)
+            assert count_requests(peers) == 20 + 128 - reserved
+        peer.flush()
+        await asyncio.sleep(0.1)
+        assert count_requests(peers) == 20 + 128
+    await calls
+
+
+@virtual_time
+async def test_a_silent_proxy_is_disconnected_although_only_cancelled_calls_occupy_its_streams():
+    async with scripted(never_respond, NGINX, timeout_s=1) as (client, peers):
+        await client.ready(Lab)
+        peers[0].is_silent = True
+        await asyncio.gather(*(error_of(client.stub(Lab).echo()) for _ in range(128)))
+        await asyncio.wait_for(peers[0].lost.wait(), 60)

@@ -10,6 +10,7 @@ from rpcfw import ConnectionLimits
 from rpcfw._protocols.grpc.http2.turns import Turns
 from tests.protocols.grpc.raw import Peer, codec_of, framed
 from tests.protocols.simulated_link import (
+    FAR,
     FIXED,
     KIB,
     MIB,
@@ -22,6 +23,7 @@ from tests.protocols.simulated_link import (
     read_all,
     running,
 )
+from tests.seed import seeded_rng
 
 
 @pytest.mark.parametrize("item_bytes", [4 * KIB, 300 * KIB])
@@ -280,3 +282,31 @@ def test_turns_are_written_without_the_copy_that_a_limit_causes():
         return engine.limited_bytes
 
     assert on_link("grpc", scenario, NEAR) < 64 * KIB
+
+
+def test_awaited_one_way_calls_do_not_wait_for_each_others_round_trips():
+    async def scenario(link):
+        async def send():
+            for number in range(20):
+                await link.stub.note(number, bytes(10 if number % 2 else 300_000))
+
+        assert await link.duration_s(send()) < 2 * ROUND_TRIP_S
+        await link.client.close()  # delivers the requests whose end waits
+        await asyncio.sleep(1)
+        return link.shelf.notes
+
+    assert on_link("grpc", scenario) == [*range(20)]
+
+
+@pytest.mark.parametrize("conditions", [NEAR, FAR, SLOW], ids=["near", "far", "slow"])
+def test_awaited_one_way_calls_of_random_sizes_keep_their_order(conditions):
+    rng = seeded_rng()
+
+    async def scenario(link):
+        for number in range(40):
+            size = rng.choice([0, 64 * KIB, 256 * KIB, 256 * KIB, 2 * MIB]) + rng.randrange(-20, 70_000)
+            await link.stub.note(number, bytes(abs(size)))
+        await asyncio.sleep(10)
+        return link.shelf.notes
+
+    assert on_link("grpc", scenario, conditions) == [*range(40)]
