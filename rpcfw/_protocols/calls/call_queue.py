@@ -21,6 +21,7 @@ class CallQueue:
 
     Attributes:
         limit: the maximum number of calls in progress.
+        cancelled: by how much the peer's own limit is higher, because it may still count cancelled calls.
     """
 
     def __init__(self, peer: str, calls: Sized, most: int) -> None:
@@ -31,6 +32,7 @@ class CallQueue:
         self._waiting: OrderedDict[asyncio.Future[bool], Call] = OrderedDict()
         self._woken = 0  # calls that have left the queue, but whose tasks have not resumed yet
         self.limit = 0
+        self.cancelled = 0
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -102,8 +104,11 @@ class CallQueue:
         return self.limit - len(self._calls) - self._woken
 
     def _error(self, code: Code, call: Call, what: str) -> RpcError:
+        advice = "increase max_streams on the server or ConnectionOptions.pool_size on the client"
+        if self.cancelled > self.limit:
+            advice = f"the peer has not confirmed the cancellation of {self.cancelled:,} calls, so it may be frozen"
         message = (
-            f"{call.method.path}: the connection to {self._peer} has reached its limit of {self.limit:,} concurrent "
-            f"calls, and {what}; increase max_streams on the server or ConnectionOptions.pool_size on the client"
+            f"{call.method.path}: the connection to {self._peer} has reached its limit of "
+            f"{self.limit + self.cancelled:,} concurrent calls, and {what}; {advice}"
         )
         return RpcError(code, message, origin=Origin.LOCAL, executed=False)

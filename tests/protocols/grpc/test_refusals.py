@@ -223,9 +223,15 @@ async def test_a_cancelled_call_keeps_its_stream_until_a_proxy_has_answered(sett
 
 
 @virtual_time
-async def test_a_silent_proxy_is_disconnected_although_only_cancelled_calls_occupy_its_streams():
+async def test_cancelled_calls_only_occupy_the_streams_of_a_silent_proxy_for_a_while():
     async with scripted(never_respond, NGINX, timeout_s=1) as (client, peers):
         await client.ready(Lab)
-        peers[0].is_silent = True
-        await asyncio.gather(*(error_of(client.stub(Lab).echo()) for _ in range(128)))
-        await asyncio.wait_for(peers[0].lost.wait(), 60)
+        lab = client.stub(Lab)
+        with mock.patch.object(peers[0], "flush"):
+            await asyncio.gather(*(error_of(lab.echo()) for _ in range(128)))
+            error = await error_of(lab.echo())
+            assert "limit of 128 concurrent calls" in error.message
+            assert "has not confirmed the cancellation of 128 calls" in error.message
+            await asyncio.sleep(5)
+            await error_of(lab.echo())
+            assert count_requests(peers) == 129

@@ -8,7 +8,8 @@ import pytest
 
 from rpcfw import ConnectionLimits
 from rpcfw._protocols.grpc.http2.turns import Turns
-from tests.protocols.grpc.raw import Peer, codec_of, framed
+from tests.protocols.grpc.raw import OK, RESPONSE, Peer, codec_of, framed, scripted
+from tests.protocols.grpc.service import Lab
 from tests.protocols.simulated_link import (
     FAR,
     FIXED,
@@ -24,6 +25,7 @@ from tests.protocols.simulated_link import (
     running,
 )
 from tests.seed import seeded_rng
+from tests.support.virtual_time import now, virtual_time
 
 
 @pytest.mark.parametrize("item_bytes", [4 * KIB, 300 * KIB])
@@ -284,18 +286,37 @@ def test_turns_are_written_without_the_copy_that_a_limit_causes():
     assert on_link("grpc", scenario, NEAR) < 64 * KIB
 
 
-def test_awaited_one_way_calls_do_not_wait_for_each_others_round_trips():
+def test_a_series_of_large_one_way_calls_does_not_wait_for_round_trips():
     async def scenario(link):
         async def send():
             for number in range(20):
-                await link.stub.note(number, bytes(10 if number % 2 else 300_000))
+                await link.stub.note(number, bytes(300_000))
 
         assert await link.duration_s(send()) < 2 * ROUND_TRIP_S
-        await link.client.close()  # delivers the requests whose end waits
-        await asyncio.sleep(1)
+        await asyncio.sleep(5)
         return link.shelf.notes
 
     assert on_link("grpc", scenario) == [*range(20)]
+
+
+@pytest.mark.parametrize(("timeout_s", "most_s"), [(1, 0.5), (60, 1)])
+@virtual_time
+async def test_small_one_way_calls_are_sent_although_the_rest_of_a_large_one_is_stuck(timeout_s, most_s):
+    async with scripted(lambda *_: None, timeout_s=timeout_s) as (client, peers):
+        await client.ready(Lab)
+        peers[0].engine.set_local_window_size(MIB)
+        peers[0].flush()
+        with mock.patch.object(peers[0], "flush"):  # so that no window is returned
+            began = now()
+            for size in (90_000, 1, 1, 1):
+                await client.stub(Lab).note(bytes(size))
+            assert now() - began == pytest.approx(most_s)
+            await asyncio.sleep(0.1)
+            assert [each.ended.is_set() for each in peers[0].streams.values()] == [False, True, True, True]
+        peers[0].flush()
+        await asyncio.sleep(0.1)
+        for stream in list(peers[0].streams):
+            peers[0].respond(stream, RESPONSE, framed(b""), OK)
 
 
 @pytest.mark.parametrize("conditions", [NEAR, FAR, SLOW], ids=["near", "far", "slow"])

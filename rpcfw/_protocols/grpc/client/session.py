@@ -25,8 +25,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import log_counts
 from rpcfw._protocols.calls.connection import DELIVERY_STALL_S, Closing
 from rpcfw._protocols.calls.keepalive import Keepalive
-from rpcfw._protocols.grpc.client.one_way_order import OneWayOrder
-from rpcfw._protocols.grpc.http2.link import UNLIMITED, Http2Link, ResetCode
+from rpcfw._protocols.grpc.http2.link import Http2Link, ResetCode
 from rpcfw.transport.outflow import Outflow, PingProgress
 
 logger = get_logger("rpcfw")
@@ -54,8 +53,11 @@ class SessionEvents(Protocol):
         """Whether one-way calls are in progress."""
         ...
 
-    def on_stream_limit(self, max_streams: int) -> None:
-        """Handle the server's settings, or another change in the number of streams that calls may use."""
+    def on_settings(self, max_streams: int) -> None:
+        """Handle the server's settings."""
+
+    def on_settings_ack(self) -> None:
+        """Handle the server's acknowledgment of settings."""
 
     def on_goaway(self, reason: str, *, is_error: bool) -> None:
         """Handle the server's request not to start more calls."""
@@ -108,11 +110,6 @@ class ClientSession(Http2Link):
         self.unread: set[int] = set()
         self._ahead_of_ping: set[int] = set()  # the part of `unread` that the answer to the ping confirms
         self._closing: Closing | None = None
-        self.one_way_order = OneWayOrder()
-        self._max_streams = 0
-        self._cancelled = 0  # the cancelled streams that a proxy may still count; see `cancel`
-        # How many of those the next acknowledgment of settings frees, or None if no settings are unacknowledged.
-        self._cancelled_before_settings: int | None = 0
 
     @property
     def heard_at(self) -> float:
@@ -159,7 +156,7 @@ class ClientSession(Http2Link):
     def _ping_if_silent(self, silence_s: float) -> bool:
         """Send a ping if one is needed and allowed. Return whether a ping is unanswered."""
         now = self.loop.time()
-        is_wanted = self.streams or self._cancelled or self.allows_pings or self._keepalive.without_calls
+        is_wanted = self.streams or self.allows_pings or self._keepalive.without_calls
         if not is_wanted or self._awaits_ping_ack or now < self.read_at + silence_s:
             return self._awaits_ping_ack
         if now >= self.may_ping_at or self.allows_pings:
@@ -176,7 +173,7 @@ class ClientSession(Http2Link):
         self._pinged_stream = self.last_stream
         # Write the requests first. A ping would overtake them, and a server that has no calls allows no pings.
         self.flush()
-        self._ahead_of_ping = {stream for stream in self.unread if not self.unsent_one_way(stream)}
+        self._ahead_of_ping = {stream for stream in self.unread if not self.unsent(stream)}
         self.ping_progress.start(self._outflow)
         self.send_ping()
         return True
@@ -186,38 +183,6 @@ class ClientSession(Http2Link):
         if not self.write_paused:
             self.must_write = False
         super().flush()
-        if self.one_way_order.queue:
-            self.one_way_order.advance(self)
-
-    def unsent_one_way(self, stream: int) -> int:
-        """Return the unsent size of a one-way request. Its end counts as one byte while it waits for other requests."""
-        return self.unsent(stream) + self.one_way_order.is_held(stream)
-
-    def cancel(self, stream: int) -> None:
-        """Reset a stream. At a proxy, it keeps its place among the concurrent streams for a round trip.
-
-        nginx counts a cancelled stream until it has written its queued frames. It would refuse a call that takes the
-        place, and that call could not be resent. The acknowledgment of empty settings follows those frames. Unlike
-        pings, settings are not limited by a gRPC server's policy.
-        """
-        if self.may_be_proxy and self._max_streams < UNLIMITED and self.is_open(stream):
-            self._cancelled += 1
-            self._update_cancelled()
-        self.reset(stream, ResetCode.CANCEL)
-
-    def on_settings_ack(self) -> None:
-        freed = self._cancelled_before_settings
-        self._cancelled_before_settings = None
-        if self._cancelled:
-            self._cancelled -= freed or 0
-            self._update_cancelled()
-
-    def _update_cancelled(self) -> None:
-        """Apply a new number of cancelled streams, and ask the peer to confirm that they have closed."""
-        if self._cancelled and self._cancelled_before_settings is None:
-            self._cancelled_before_settings = self._cancelled
-            self.send_empty_settings()
-        self._events.on_stream_limit(self._max_streams - self._cancelled)
 
     async def deliver(self) -> bool:
         """Wait until the server has read the one-way calls so far. If it does not, log that and return False."""
@@ -230,7 +195,7 @@ class ClientSession(Http2Link):
             if self.closed:
                 return False  # `on_lost` has logged the calls
             now = self.loop.time()
-            unsent = sum(map(self.unsent_one_way, awaited))
+            unsent = sum(map(self.unsent, awaited))
             remaining = len(awaited) + unsent + self._outflow.undelivered()
             if remaining < last_remaining:
                 give_up_at = now + DELIVERY_STALL_S
@@ -308,8 +273,10 @@ class ClientSession(Http2Link):
     def on_settings(self, max_streams: int, max_header_bytes: int) -> None:
         self._has_settings = True
         self.max_header_bytes = max_header_bytes
-        self._max_streams = max_streams
-        self._events.on_stream_limit(max_streams - self._cancelled)
+        self._events.on_settings(max_streams)
+
+    def on_settings_ack(self) -> None:
+        self._events.on_settings_ack()
 
     def on_ping_ack(self, data: bytes) -> None:
         self._awaits_ping_ack = False
