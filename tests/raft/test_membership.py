@@ -102,11 +102,16 @@ def test_concurrent_changes_take_effect_in_order():
         leader = cluster.members[await cluster.leader()]
         cluster.start("n4")
         await asyncio.sleep(0.1)
+        requested = []  # the simulation starts the two calls in either order
+
+        async def change(voters, learners):
+            requested.append((voters, learners))
+            await leader.change_members(voters, learners)
+
         async with asyncio.timeout(5):
             await asyncio.gather(
-                leader.change_members([*cluster.addresses, address("n4")]),
-                leader.change_members(cluster.addresses, [address("n4")]),
+                change([*cluster.addresses, address("n4")], []), change(cluster.addresses, [address("n4")])
             )
-        assert (list(leader.status.voters), leader.status.learners) == (cluster.addresses, (address("n4"),))
+        assert (list(leader.status.voters), list(leader.status.learners)) == requested[-1]
 
     simulate(scenario)
