@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import ipaddress
-import itertools
-import socket
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from typing import Any
 
-from rpcfw.transport.failure import RESOLVING, errno_of
+from rpcfw.transport.failure import errno_of
+from rpcfw.transport.lookups import resolve
 
 Attempt = Callable[[str], Coroutine[Any, Any, None]]
 """A coroutine function that connects to one IP address."""
@@ -28,7 +26,7 @@ _UNINFORMATIVE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, er
 
 async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:
     """Connect to the first address of a host that responds. If all attempts fail, raise one of their errors."""
-    addresses = await _addresses(host, port)
+    addresses = await resolve(host, port)
     if len(addresses) == 1:
         await attempt(addresses[0])
         return
@@ -57,23 +55,3 @@ async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:
         raise next((error for error in errors if errno_of(error) not in _UNINFORMATIVE), errors[0])
     finally:
         del errors, failures  # their tracebacks refer to this frame
-
-
-async def _addresses(host: str, port: int) -> Sequence[str]:
-    """Resolve a host. The addresses alternate between IPv6 and IPv4, starting with the system's preference."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        pass
-    else:
-        return [host]
-    try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except asyncio.CancelledError as error:
-        RESOLVING.set_on(error)
-        raise
-    families: dict[int, dict[str, None]] = {}
-    for family, *_, address in found:
-        families.setdefault(family, {})[str(address[0])] = None
-    in_turn = itertools.chain.from_iterable(itertools.zip_longest(*families.values()))
-    return [address for address in in_turn if address is not None]

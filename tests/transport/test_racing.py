@@ -125,6 +125,7 @@ def test_cancelling_ends_all_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
 @virtual_time
 async def test_a_lookup_that_times_out_is_named_as_the_cause(scheme, attempt_s, expected, monkeypatch):
     monkeypatch.setattr(VirtualLoop, "getaddrinfo", lambda *_, **__: asyncio.sleep(60))
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [])  # for the lookup in the background
     options = rpcfw.ConnectionOptions(attempt_s=attempt_s)
     async with rpcfw.connect(f"{scheme}://shop.test:7000", options=options, retry=None) as client:
         with pytest.raises(rpcfw.RpcError, match=expected):

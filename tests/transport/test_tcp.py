@@ -67,7 +67,7 @@ async def test_a_dead_address_of_a_host_holds_up_no_link(
     async def found(host: str, port: int) -> list[str]:
         return ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
 
-    monkeypatch.setattr(racing, "_addresses", found)
+    monkeypatch.setattr(racing, "resolve", found)
     monkeypatch.setattr(racing, "NEXT_ATTEMPT_S", delay_s)
     listeners = [
         await TcpTransport().listen(dataclasses.replace(full, host=f"127.0.0.{n}"), accept) for n in (2, 3)

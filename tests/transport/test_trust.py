@@ -107,7 +107,7 @@ async def test_a_host_name_with_a_final_dot_matches_its_certificate(meet, tmp_pa
     async def resolve(*_):
         return ["127.0.0.1"]
 
-    monkeypatch.setattr("rpcfw.transport.racing._addresses", resolve)
+    monkeypatch.setattr("rpcfw.transport.racing.resolve", resolve)
     transport = TlsTransport(TlsConfig(ca=config.ca))
     client = Recorder()
     link = await transport.connect(Endpoint.parse(f"tls://orders.shop.:{endpoint.port}"), lambda: client)
