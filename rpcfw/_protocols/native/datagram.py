@@ -12,11 +12,12 @@ the dispatcher if it has an idempotency key, a new token or over 4 KiB of metada
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import dataclasses
 import functools
-from collections.abc import Mapping
-from math import floor
+from collections.abc import Callable, Mapping
+from math import floor, inf
 from typing import Any, ClassVar, Final
 
 from rpcfw._core.call import MAX_TIMEOUT_S, Call, Recover, RetryableHandler, retryable
@@ -32,6 +33,7 @@ from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
 from rpcfw._protocols.dispatcher.compiled import compiled_dispatch, compiled_method
 from rpcfw._protocols.dispatcher.lost_calls import log_lost_call
 from rpcfw._protocols.dispatcher.tasks import STARTS_AT_ONCE, may_nest
+from rpcfw._protocols.native.datagram_routes import Route, find_route, route_of
 from rpcfw._protocols.native.wire.frames import (
     BY_NAME,
     END,
@@ -59,6 +61,10 @@ SCHEME: Final = "udp"
 _REQUEST_FLAGS: Final = END | METADATA | ONEWAY
 _CACHED_METADATA: Final = 128
 """The number of distinct metadata values for which a server remembers the method."""
+_SEARCH_S: Final = 1.0
+"""How long a client looks for another route after an error. It starts at most one search in that time."""
+_LOCAL_SEARCH_S: Final = 0.05
+"""How long the first call to `localhost` waits to learn whether the server uses IPv4 or IPv6."""
 _pack_header = HEADER.pack
 
 
@@ -86,7 +92,10 @@ class DatagramChannel(RetryableHandler):
         self._link: DatagramLink | None = None
         self._loop: asyncio.AbstractEventLoop  # set together with `_link`
         self._prefixes: dict[MethodSpec, _Prefix] = {}  # from the last call of each method
-        self._receiver = _Pongs()
+        self._route: Route  # set together with `_link`
+        self._receiver = _Pongs(self._on_error)
+        self._search: asyncio.Task[None] | None = None
+        self._may_search_at = -inf
         self._pings = 0
         self._closed = False
         self._opening = asyncio.Lock()
@@ -152,6 +161,8 @@ class DatagramChannel(RetryableHandler):
         self._closed = True
         if self._link is not None:
             self._link.close()
+        if self._search is not None and self._search.cancel():
+            await asyncio.wait([self._search])
 
     def _prefix_of(self, call: Call) -> _Prefix:
         """Encode the start of a call's request. Raises RpcError if datagrams do not support its method."""
@@ -163,12 +174,50 @@ class DatagramChannel(RetryableHandler):
     async def _opened(self) -> DatagramLink:
         if self._link is None or self._link.is_closing():
             async with self._opening:
+                if not self._closed and (self._link is None or self._link.is_closing()):
+                    self._loop = asyncio.get_running_loop()
+                    await self._open(await self._first_address())
                 if self._closed:
                     raise RpcError(Code.UNAVAILABLE, "this client is closed", executed=False)
-                if self._link is None or self._link.is_closing():
-                    self._loop = asyncio.get_running_loop()
-                    self._link = await DatagramTransport().connect(self.endpoint, lambda: self._receiver)
+        assert self._link is not None
         return self._link
+
+    async def _first_address(self) -> Endpoint:
+        """Return where to send the first call. `localhost` often prefers ::1, but most servers listen on IPv4."""
+        if self.endpoint.host == "localhost" and (found := await find_route(self.endpoint, _LOCAL_SEARCH_S)):
+            return found[0]
+        return self.endpoint
+
+    async def _open(self, endpoint: Endpoint) -> None:
+        """Open a socket, which replaces the current one. Raises RpcError."""
+        link = await DatagramTransport().connect(endpoint, lambda: self._receiver)
+        if self._closed:
+            link.close()
+            return
+        if self._link is not None:
+            self._link.close()
+        self._link = link
+        self._route = route_of(link)
+
+    def _on_error(self) -> None:
+        """Look for another route in the background, because a datagram was not delivered."""
+        now = self._loop.time()
+        is_searching = self._search is not None and not self._search.done()
+        if not (self._closed or is_searching) and now >= self._may_search_at:
+            self._may_search_at = now + _SEARCH_S
+            self._search = self._loop.create_task(self._change_route(), context=contextvars.Context())
+
+    async def _change_route(self) -> None:
+        """Replace the socket if the server answers on another route."""
+        found = await find_route(self.endpoint, _SEARCH_S)
+        if found is None:
+            return
+        endpoint, route = found
+        if route != self._route:
+            with contextlib.suppress(RpcError):  # the next error starts another search
+                await self._open(endpoint)
+                message = "one-way calls to %s may be lost, because an address has changed; now sending from %s to %s"
+                logger.warning(message, self.endpoint.address, route.client, route.server)
 
 
 def _check_method(spec: MethodSpec, endpoint: Endpoint) -> None:
@@ -188,7 +237,8 @@ def _check_method(spec: MethodSpec, endpoint: Endpoint) -> None:
 
 
 class _Pongs(asyncio.DatagramProtocol):
-    def __init__(self) -> None:
+    def __init__(self, on_error: Callable[[], None]) -> None:
+        self._on_error = on_error
         self.waiting: dict[int, asyncio.Future[float]] = {}
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
@@ -201,6 +251,7 @@ class _Pongs(asyncio.DatagramProtocol):
 
     def error_received(self, exc: Exception) -> None:
         logger.debug("datagram not delivered: %s", exc)
+        self._on_error()
 
 
 class DatagramServer(asyncio.DatagramProtocol):
