@@ -57,3 +57,24 @@ async def test_srv_targets_do_not_use_the_search_list(names):
         ]
     )
     assert await hosts("_shop._tcp", None) == ["127.0.0.1"]
+
+
+@pytest.mark.posix(reason="Windows has no resolv.conf")
+@pytest.mark.parametrize("first_records", [[], [("shop.one", "A", "127.0.0.1")]], ids=["unknown", "known"])
+async def test_a_changed_resolv_conf_applies_to_the_next_lookup(first_records, tmp_path, monkeypatch):
+    configured, path = DnsResolver._configured, tmp_path / "resolv.conf"
+
+    def on_test_port(self):
+        resolver = configured(self)
+        resolver.port = server.port
+        return resolver
+
+    monkeypatch.setattr("rpcfw.registry.dns.lookup._RESOLV_CONF", str(path))
+    monkeypatch.setattr(DnsResolver, "_configured", on_test_port)
+    async with own_name_server() as server:
+        await server.serve([*first_records, ("shop.office", "A", "127.0.0.2")])
+        resolver = DnsResolver(timeout_s=30)
+        path.write_text("nameserver 127.0.0.1\nsearch one\n")
+        assert len((await resolver.addresses("shop", "A")).records) == len(first_records)
+        path.write_text("nameserver 127.0.0.1\nsearch office\n")
+        assert (await resolver.addresses("shop", "A")).records == ("127.0.0.2",)

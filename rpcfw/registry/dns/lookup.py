@@ -11,11 +11,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import os
 from collections.abc import Iterable, Mapping
 from types import ModuleType
 from typing import Any, Protocol
 
 MISSING = "the DNS registry requires dnspython; install it with: pip install 'rpcfw[dns]'"
+_RESOLV_CONF = "/etc/resolv.conf"
 _OTHER_FAMILY = {"A": "AAAA", "AAAA": "A"}
 
 
@@ -82,6 +84,7 @@ class DnsResolver:
         self._port = port
         self._timeout_s = timeout_s
         self._resolver: Any = None
+        self._file_version: object = None  # of the resolv.conf that `_resolver` has read
 
     async def addresses(self, host: str, kind: str) -> DnsAnswer:
         """Return a host's `A` or `AAAA` records, depending on `kind`, or raise `LookupFailed`."""
@@ -103,10 +106,9 @@ class DnsResolver:
         """Send a query, and return an answer whose records are still dnspython's objects."""
         dns = self._dns
         try:
-            if self._resolver is None:
-                self._resolver = self._configured()
-            answer = await self._search(self._resolver, name, kind)
+            answer = await self._search(self._current_resolver(), name, kind)
         except dns.resolver.NXDOMAIN:
+            self._resolver = None  # Windows has no file that shows whether a VPN has added its name server
             return DnsAnswer((), exists=False)
         except dns.resolver.NoAnswer:
             return DnsAnswer(())
@@ -177,11 +179,28 @@ class DnsResolver:
             return [parse(name), *searched]
         return [*searched, parse(name)]
 
+    def _current_resolver(self) -> Any:
+        """Return dnspython's resolver. It reads the system's configuration only once, so replace it after a change."""
+        version = None if self._nameserver else _version_of(_RESOLV_CONF)
+        if self._resolver is None or version != self._file_version:
+            self._resolver = self._configured()
+            self._file_version = version
+        return self._resolver
+
     def _configured(self) -> Any:
-        resolver = self._dns.asyncresolver.Resolver(configure=not self._nameserver)
+        resolver = self._dns.asyncresolver.Resolver(_RESOLV_CONF, configure=not self._nameserver)
         if self._nameserver:
             resolver.nameservers, resolver.port = [self._nameserver], self._port
         return resolver
+
+
+def _version_of(path: str) -> object:
+    """Return a value that changes if a file is modified or replaced."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
 
 
 def _addresses_in(records: Iterable[Any]) -> tuple[str, ...]:
