@@ -233,6 +233,21 @@ def test_the_caller_is_the_peer_of_the_call_being_served_without_its_port() -> N
     assert pick("a local peer") in nodes
 
 
+@pytest.mark.parametrize(
+    ("forwarded", "key"),
+    [
+        ("198.51.100.7:40000", "198.51.100.7"),
+        ("198.51.100.7:40000, 10.0.0.1:80", "198.51.100.7"),
+        ("[2001:db8::7]:40000", "2001:db8::7"),
+        *((each, each) for each in ["2001:db8::17", "[2001:db8::7]", "eu:17", "[eu]:17", "1.2.3:4"]),
+    ],
+)
+def test_only_the_port_of_a_forwarded_ip_address_is_ignored(forwarded, key):
+    nodes = many(500)
+    home = IpHash(own=key, rng=random.Random(1)).pick(nodes, PLAIN)
+    assert IpHash(rng=random.Random(1)).pick(nodes, plain({"x-forwarded-for": forwarded})) is home
+
+
 def test_forwarded_addresses_can_be_ignored() -> None:
     nodes, balancer = many(50), IpHash(forwarded=None, own="me", rng=random.Random(1))
     home = balancer.pick(nodes, PLAIN)
