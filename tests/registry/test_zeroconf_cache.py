@@ -322,3 +322,10 @@ def test_an_invalid_update_removes_the_registration_and_is_logged_once(cache, ca
     assert caplog.messages == [
         "ignoring invalid announcement 'one': 224.0.0.1 is not a valid server address on this network"
     ]
+
+
+@pytest.mark.parametrize(("group", "warnings"), [("blog", 0), ("shop", 1)])
+def test_a_local_server_only_causes_a_warning_in_its_own_group(group, warnings, caplog):
+    cache = RegistrationCache("shop", credible("all"))
+    assert cache.update({"one": said(registration(), group=group)}, 100.0) == set()
+    assert len(caplog.messages) == warnings

@@ -18,6 +18,7 @@ from rpcfw._cli.serve.hints.server import LOOPBACK
 from rpcfw._cli.serve.log import start_logging
 from rpcfw._cli.serve.run import RunOptions, loop_factory, prepare_process, serve_opened
 from rpcfw._cli.serve.shutdown import Shutdown
+from rpcfw._core.endpoint import is_loopback
 from rpcfw._core.text.addresses import as_url
 from rpcfw._server.lifespan import failed_in
 from rpcfw.naming import RegistryLimits, serve
@@ -189,7 +190,9 @@ def _print_usage(endpoints: Sequence[rpcfw.Endpoint]) -> None:
     first = endpoints[0]
     if first.scheme in ("tcp", "tls"):
         url = f"rpcfw://{','.join(map(_place, endpoints))}{'?ca=FILE' if first.scheme == 'tls' else ''}"
-        say(f"servers: rpcfw run app.py --register {url}")
+        # A server's default address is on loopback, which the clients on other hosts cannot reach.
+        listen = "" if is_loopback(first.host) else " --listen SERVER_IP:7000"
+        say(f"servers: rpcfw run app.py --register {url}{listen}")
         say(f"clients: rpcfw.connect({url!r})")
 
 

@@ -166,11 +166,14 @@ class RegistrationCache:
         # Use the lowest address, with IPv4 first, so that the choice does not depend on the order of the records.
         credible = sorted(filter(self._credible, parts.addresses), key=_address_order)
         try:
-            if not credible:
+            registration = registration_of(
+                parts.txt, (credible or parts.addresses)[0], parts.port, self._group
+            )
+            if registration is not None and not credible:  # the addresses of other groups do not matter
                 raise ValueError(
                     f"{', '.join(map(str, parts.addresses))} is not a valid server address on this network"
                 )
-            return registration_of(parts.txt, credible[0], parts.port, self._group)
+            return registration
         except ValueError as error:  # UnicodeDecodeError is a subclass
             self._warn(label, f"ignoring invalid announcement {label!r}: {str(error)[:300]}")
             return None
