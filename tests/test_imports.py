@@ -251,3 +251,12 @@ def test_the_pyinstaller_hook_collects_the_modules_that_are_imported_by_name(mon
     monkeypatch.setitem(sys.modules, "PyInstaller.utils.hooks", hooks)
     hidden = runpy.run_path(str(Path(folder, "hook-rpcfw.py")))["hiddenimports"]
     assert {*compiled, *rpcfw._SOURCES, "rpcfw.registry.etcd", "rpcfw.config.stores.etcd"} <= {*hidden}
+    assert "opentelemetry.propagate" in hidden
+
+
+def test_the_pyinstaller_hook_of_the_sql_store_collects_its_drivers(monkeypatch):
+    hooks = mock.MagicMock()
+    hooks.collect_submodules = lambda package, **_: [package]
+    monkeypatch.setitem(sys.modules, "PyInstaller.utils.hooks", hooks)
+    hook = ROOT / "rpcfw/_pyinstaller/hook-rpcfw.transactions.sqlalchemy.py"
+    assert {"aiosqlite", "asyncmy"} <= {*runpy.run_path(str(hook))["hiddenimports"]}
