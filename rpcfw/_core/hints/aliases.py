@@ -6,7 +6,7 @@ import functools
 import sys
 from typing import Any, get_args, get_origin
 
-from rpcfw._core.hints.scope import Scope, UnresolvedAnnotation, file_of, import_deferred
+from rpcfw._core.hints.scope import Scope, UnresolvedAnnotation, import_deferred, not_defined_in
 from rpcfw._core.hints.variables import bind, completed, substitute
 
 
@@ -45,7 +45,5 @@ def _written(alias: Any, names: dict[str, Any]) -> Any:
             except LookupError:
                 raise UnresolvedAnnotation(
                     alias.__name__,
-                    f"the type alias {alias.__name__} refers to {missing!r}, which is not defined in "
-                    f"{file_of(alias.__module__)}; define or import the name in that module before the service is "
-                    "declared",
+                    f"the type alias {alias.__name__} refers to {missing!r}, {not_defined_in(alias.__module__)}",
                 ) from None

@@ -58,9 +58,7 @@ class Scope:
             except NameError as error:
                 raise UnresolvedAnnotation(
                     name,
-                    f"the annotation {_shown(annotation)} refers to {error.name!r}, which is not defined in "
-                    f"{file_of(self._module)}; define or import the name in that module before the service is "
-                    "declared",
+                    f"the annotation {_shown(annotation)} refers to {error.name!r}, {not_defined_in(self._module)}",
                 ) from None
             except ImportError as error:
                 raise UnresolvedAnnotation(
@@ -151,12 +149,30 @@ def file_of(module: str) -> str:
     return getattr(sys.modules.get(module), "__file__", None) or module
 
 
+def not_defined_in(module: str) -> str:
+    """Return the end of the error message for a name that a module does not define, including the fix."""
+    message = (
+        f"which is not defined in {file_of(module)}; define or import the name in that module before the service "
+        "is declared"
+    )
+    if module in sys.modules and _source_of(sys.modules[module]) is None:
+        message += "; the module's source is missing, so rpcfw cannot find imports under `if TYPE_CHECKING:`"
+    return message
+
+
+def _source_of(module: ModuleType) -> str | None:
+    try:
+        return inspect.getsource(module)
+    except (OSError, TypeError, SyntaxError):
+        return None
+
+
 @functools.lru_cache(maxsize=1024)
 def _deferred_imports(module: ModuleType) -> Mapping[str, ast.stmt]:
     """Return the import statements under `if TYPE_CHECKING:`, keyed by the names that they define."""
     try:
-        tree = ast.parse(inspect.getsource(module))
-    except (OSError, TypeError, SyntaxError):
+        tree = ast.parse(_source_of(module) or "")
+    except SyntaxError:
         return {}
     return {
         alias.asname or alias.name.partition(".")[0]: inner

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import py_compile
 import sys
 import textwrap
 from collections.abc import Callable, Iterator
@@ -62,7 +63,7 @@ def import_last(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Imp
     monkeypatch.syspath_prepend(tmp_path)
 
     def write(files: dict[str, str]) -> ModuleType:
-        (tmp_path / "circular").mkdir()
+        (tmp_path / "circular").mkdir(exist_ok=True)
         for name, text in files.items():
             (tmp_path / "circular" / f"{name}.py").write_text(HEAD + textwrap.dedent(text))
         return importlib.import_module(f"circular.{name}")
@@ -108,7 +109,21 @@ def test_an_undefined_name_is_reported_with_the_file_that_uses_it(import_last: I
     models = "@dataclasses.dataclass\nclass Order:\n    customer: Customer"
     message = (
         r"Order\.customer: .* refers to 'Customer', which is not defined in "
-        r".*/circular/models\.py; define or import the name"
+        r".*/circular/models\.py; define or import the name in that module before the service is declared$"
     )
     with pytest.raises(InterfaceError, match=message):
         import_last({"models": models, "service": f"from .models import Order\n{SERVICE}"})
+
+
+def test_an_import_for_type_checkers_in_a_module_without_source_is_reported_with_the_cause(
+    import_last: Import, tmp_path: Path
+) -> None:
+    source = tmp_path / "models.py"
+    source.write_text(
+        f"{HEAD}if TYPE_CHECKING:\n    from decimal import Decimal\n"
+        "@dataclasses.dataclass\nclass Order:\n    price: Decimal"
+    )
+    py_compile.compile(str(source), str(tmp_path / "circular/models.pyc"))
+    source.unlink()
+    with pytest.raises(InterfaceError, match=r"'Decimal'.* source is missing, .*`if TYPE_CHECKING:`"):
+        import_last({"service": f"from .models import Order\n{SERVICE}"})
