@@ -12,6 +12,7 @@ import typer
 
 from rpcfw._cli.options import DebugOption, require_host
 from rpcfw._cli.output import CommandError, Exit, reporting
+from rpcfw._cli.serve.standard_streams import tolerating_lost_output
 from rpcfw._core.server_settings import SETTINGS
 
 DEFAULT_REGISTRY_ENDPOINT = "tcp://127.0.0.1:7400"
@@ -130,7 +131,7 @@ def run(  # noqa: PLR0913  # one parameter per option
       rpcfw run app.py --listen unix:///run/shop.sock --listen tcp://127.0.0.1:0
       rpcfw run app.py --listen 'tls://0.0.0.0:7443?cert=my.pem&key=my.key'
     """
-    with reporting(debug=debug):
+    with reporting(debug=debug), tolerating_lost_output():
         from rpcfw._cli.replication import ReplicationOptions
         from rpcfw._cli.run_options import resolve
         from rpcfw._cli.serve.run import RunOptions
@@ -236,7 +237,7 @@ def registry(  # noqa: PLR0913  # one parameter per option
       rpcfw run app.py --register rpcfw://10.0.0.5:7400,10.0.0.6:7400
       rpcfw services --registry rpcfw://10.0.0.5:7400 --watch
     """
-    with reporting(debug=debug):
+    with reporting(debug=debug), tolerating_lost_output():
         from rpcfw._cli.serve.registry import PeerOptions, endpoint_url
         from rpcfw._cli.serve.registry import run as run_registry
 

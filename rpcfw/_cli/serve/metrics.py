@@ -10,13 +10,13 @@ import asyncio
 import contextlib
 import json
 import os
-import tempfile
 from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw.transport.forks import close_on_fork
+from rpcfw.transport.socket_folder import socket_folder
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -72,7 +72,7 @@ def observe(server: rpcfw.Server) -> None:
 @contextlib.contextmanager
 def sockets() -> Iterator[Path]:
     """Create a private temporary directory for the Unix sockets on which worker processes expose their metrics."""
-    with tempfile.TemporaryDirectory(prefix="rpcfw-") as folder:
+    with socket_folder() as folder:
         yield Path(folder)
 
 

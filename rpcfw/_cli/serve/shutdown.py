@@ -219,8 +219,9 @@ def end_now(code: int, print_message: Callable[[], None] | None = None) -> NoRet
     _kill_children()
     if print_message is not None:
         print_message()
-    sys.stdout.flush()
-    sys.stderr.flush()
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError):  # a dead pipe or a full disk
+            stream.flush()
     os._exit(code)
 
 

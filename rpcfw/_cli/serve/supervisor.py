@@ -21,6 +21,7 @@ from typing import Any
 
 from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._cli.serve.hangup import Hangups
+from rpcfw._cli.serve.import_path import import_path_variables
 from rpcfw._cli.serve.log import start_logging
 from rpcfw._cli.serve.metrics import page, sockets
 from rpcfw._cli.serve.ports import reserve
@@ -77,6 +78,7 @@ def run_workers(options: RunOptions) -> None:
             start_logging(options.log_level, options.log_format)  # logs problems with the registries
         addresses = reserved_addresses(options, lambda endpoint: _reserved(endpoint, options.workers, held))
         options = dataclasses.replace(options, **addresses)
+        options = dataclasses.replace(options, variables=import_path_variables())
         # Always try to create the folder for the workers' sockets, because the application may enable statistics
         # itself. A failure is only fatal if an option requires the folder.
         if sys.platform != "win32":  # on Windows, the only worker serves the metrics page itself
@@ -413,6 +415,7 @@ class Supervisor:
         # After a crash, a worker may use the last good settings. A rolling restart must report invalid ones instead.
         has_crashed = number in self._numbers_that_served and not is_replacement
         variables = {
+            **self._options.variables,
             "RPCFW_WORKER_COPIES": self._config_copies,
             "RPCFW_WORKER_CRASHED": "1" if has_crashed else "",
         }

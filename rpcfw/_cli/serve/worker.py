@@ -24,10 +24,12 @@ from concurrent.futures import Future
 import rpcfw
 from rpcfw._cli.output import reporting, say
 from rpcfw._cli.serve.hangup import survive_hangups
+from rpcfw._cli.serve.import_path import restore_python_path
 from rpcfw._cli.serve.readiness import until_ready
 from rpcfw._cli.serve.run import RunOptions, serve
 from rpcfw._cli.serve.shutdown import Shutdown
 from rpcfw._cli.serve.source_watch import own_files
+from rpcfw._cli.serve.standard_streams import tolerating_lost_output
 from rpcfw._cli.serve.steering import HANDSHAKES_S, steer_to_replacement
 from rpcfw._cli.serve.worker_messages import HEARTBEAT_S, Order, PortRequest, Sources, WorkerStatus
 from rpcfw.transport.forks import close_on_fork
@@ -36,6 +38,7 @@ from rpcfw.transport.private_port import connect_to_parent
 
 def main(descriptor: str, options_json: str) -> None:
     """Run the worker's server until the supervisor requests a shutdown or exits."""
+    restore_python_path()
     options = RunOptions(**json.loads(options_json))
     if not options.reload:
         survive_hangups()  # SIGHUP may be sent to every process of a service
@@ -68,7 +71,11 @@ def main(descriptor: str, options_json: str) -> None:
             _send_heartbeats(link)
 
     # Discard the status messages of `Shutdown`, because the supervisor prints its own for all workers.
-    with reporting(debug=options.debug), Shutdown(lambda _: None, supervised=True) as shutdown:
+    with (
+        reporting(debug=options.debug),
+        tolerating_lost_output(),
+        Shutdown(lambda _: None, supervised=True) as shutdown,
+    ):
         threading.Thread(
             target=_follow_orders, args=(link, reserved, shutdown), name="rpcfw-link", daemon=True
         ).start()

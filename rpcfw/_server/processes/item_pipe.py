@@ -11,11 +11,11 @@ import contextlib
 import os
 import socket
 import sys
-import tempfile
 from collections.abc import Callable
 from typing import Any
 
 from rpcfw.transport.private_port import PrivatePort, connect_to_parent
+from rpcfw.transport.socket_folder import socket_folder
 
 _LENGTH_BYTES = 8
 _MAX_READ_BYTES = 256 * 1024
@@ -38,9 +38,7 @@ class ItemPipe:
             self.path = self._listening.address
             return
         with contextlib.ExitStack() as opened:
-            # The path of a socket is limited to about 100 bytes, and the names below need some of them.
-            parent = None if len(os.fsencode(tempfile.gettempdir())) < 70 else "/tmp"
-            directory = opened.enter_context(tempfile.TemporaryDirectory(prefix="rpcfw-", dir=parent))
+            directory = opened.enter_context(socket_folder())
             self.path = os.path.join(directory, "items")
             self._listener = opened.enter_context(socket.socket(socket.AF_UNIX))
             self._listener.bind(self.path)
