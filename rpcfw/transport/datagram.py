@@ -10,14 +10,13 @@ import asyncio
 import contextlib
 import dataclasses
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, cast
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport.failure import connecting, unlistenable
 from rpcfw.transport.forks import close_on_fork
-from rpcfw.transport.lookups import resolve
 
 _FLUSH_S = 1.0
 """How long closing a socket waits for its queued datagrams on Windows."""
@@ -54,8 +53,8 @@ class DatagramTransport:
         """
         loop = asyncio.get_running_loop()
         async with connecting(endpoint, self._connect_timeout_s):
-            transport = await _open_first(
-                await resolve(endpoint.host, endpoint.port), endpoint.port, receiver
+            transport, _ = await loop.create_datagram_endpoint(
+                receiver, remote_addr=(endpoint.host, endpoint.port)
             )
         _configure(transport.get_extra_info("socket"), loop)
         return DatagramLink(endpoint, transport)
@@ -134,17 +133,6 @@ class DatagramListener(_Socket):
         """
         _check_size(data, self.endpoint)
         self._transport.sendto(data, address)
-
-
-async def _open_first(
-    addresses: Sequence[str], port: int, receiver: DatagramReceiverFactory
-) -> asyncio.DatagramTransport:
-    """Open a socket for the first address that this host has a route to."""
-    loop = asyncio.get_running_loop()
-    for address in addresses[:-1]:
-        with contextlib.suppress(OSError):
-            return (await loop.create_datagram_endpoint(receiver, remote_addr=(address, port)))[0]
-    return (await loop.create_datagram_endpoint(receiver, remote_addr=(addresses[-1], port)))[0]
 
 
 def _configure(sock: socket.socket | None, loop: asyncio.AbstractEventLoop) -> None:

@@ -27,6 +27,8 @@ _SLOW_S: Final = 0.2
 """How long an attempt only waits for its own lookup."""
 _KEPT_S: Final = 30.0
 """How long an answer from the background stays usable. That outlasts the default backoff between attempts."""
+_IN_TIME_S: Final = 0.8
+"""A quicker answer is not kept, because the next attempt has the time for a lookup of its own."""
 _MAX_THREADS: Final = 64
 
 
@@ -52,12 +54,15 @@ class _BackgroundLookup(threading.Thread):
         return self.is_alive() or time.monotonic() < self._expires_at
 
     def run(self) -> None:
+        started_at = time.monotonic()
         try:
             found = socket.getaddrinfo(self._host, None, type=socket.SOCK_STREAM)
         except Exception:  # the attempts report the errors of their own lookups
             self.answer.set_result([])
         else:
-            self._expires_at = time.monotonic() + _KEPT_S
+            now = time.monotonic()
+            if now - started_at >= _IN_TIME_S:
+                self._expires_at = now + _KEPT_S
             self.answer.set_result(found)
 
 
@@ -99,11 +104,15 @@ async def _look_up(host: str, port: int) -> _Found:
     fresh = asyncio.ensure_future(asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM))
     try:
         await asyncio.wait([fresh], timeout=_SLOW_S)
-        late = () if fresh.done() else await _background_answer(host, fresh)
-        found = late if late and not fresh.done() else await fresh
+        found: _Found = ()
+        if not fresh.done():
+            found = await _background_answer(host, fresh)
+        if fresh.done() or not found:
+            found = await fresh
     finally:
         fresh.cancel()
-    _background.pop(host, None)  # its answer is used up or out of date
+    # No later attempt may use the background lookup. Its answer has been used, or is older than this one.
+    _background.pop(host, None)
     return found
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from rpcfw.transport.failure import errno_of
@@ -26,7 +26,11 @@ _UNINFORMATIVE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, er
 
 async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:
     """Connect to the first address of a host that responds. If all attempts fail, raise one of their errors."""
-    addresses = await resolve(host, port)
+    await race(await resolve(host, port), attempt)
+
+
+async def race(addresses: Sequence[str], attempt: Attempt) -> None:
+    """Try IP addresses in order until an attempt succeeds. If all attempts fail, raise one of their errors."""
     if len(addresses) == 1:
         await attempt(addresses[0])
         return

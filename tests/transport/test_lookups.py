@@ -55,6 +55,7 @@ async def names(monkeypatch):
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", server.on_loop)
     monkeypatch.setattr(socket, "getaddrinfo", server.in_thread)
     monkeypatch.setattr(lookups, "_SLOW_S", 0.01)
+    monkeypatch.setattr(lookups, "_IN_TIME_S", 0)
     monkeypatch.setattr(lookups, "_background", {})
     yield server
     server.finish("")
@@ -91,11 +92,12 @@ async def test_a_lost_query_costs_only_one_attempt(names):
     assert await resolve(HOST, 7000) == ["127.0.0.11"]
 
 
-@pytest.mark.parametrize("outcome", ["failed", "old"])
-async def test_a_failed_or_old_lookup_is_repeated(names, outcome, monkeypatch):
+@pytest.mark.parametrize("outcome", ["failed", "old", "quick"])
+async def test_the_lookup_is_repeated_unless_it_has_a_recent_late_answer(names, outcome, monkeypatch):
     monkeypatch.setattr(lookups, "_KEPT_S", 0 if outcome == "old" else TIMEOUT_S)
+    monkeypatch.setattr(lookups, "_IN_TIME_S", TIMEOUT_S if outcome == "quick" else 0)
     await time_out(names)
-    names.finish("127.0.0.10" if outcome == "old" else "")
+    names.finish("" if outcome == "failed" else "127.0.0.10")
     await time_out(names)
 
 

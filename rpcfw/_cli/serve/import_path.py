@@ -32,7 +32,8 @@ def import_path_variables() -> dict[str, str]:
     # Pass the standard library too, so that it stays ahead of the archive's packages. Leave out the working directory,
     # as `python -P` does, unless it contains rpcfw.
     folders = [os.path.abspath(entry) for entry in sys.path]
-    folders = [folder for folder in folders if folder != os.getcwd() or folder == root]
+    if os.getcwd() != root:
+        folders = [folder for folder in folders if folder != os.getcwd()]
     return {"PYTHONPATH": os.pathsep.join(folders), _ORIGINAL: os.environ.get("PYTHONPATH", "")}
 
 

@@ -31,7 +31,7 @@ from rpcfw._cli.serve.metrics import observe, page, serve_metrics_to_supervisor
 from rpcfw._cli.serve.protocols import add_protocols
 from rpcfw._cli.serve.registrations import Registrations
 from rpcfw._cli.serve.shutdown import Shutdown
-from rpcfw._cli.serve.standard_streams import end_startup
+from rpcfw._cli.serve.standard_streams import raise_stdout_errors
 from rpcfw._cli.serve.systemd import READY, notify
 from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._core.server_settings import ServerSettings
@@ -242,7 +242,7 @@ async def serve_opened(
             try:
                 with probes.checking(registrations.checks()) if probes else contextlib.nullcontext():
                     on_serving(server, _announce(server, say if options.log_format == "json" else put))
-                    end_startup()
+                    raise_stdout_errors()
                     await registrations.register()
                     if claim is None and not shutdown.is_requested:  # a supervisor notifies for its workers
                         notify(READY)

@@ -15,7 +15,7 @@ _STDERR_DESCRIPTOR = 2
 
 @contextlib.contextmanager
 def tolerating_lost_output() -> Iterator[None]:
-    """Drop the output that cannot be written, from now until the process exits. See `end_startup` for the exception."""
+    """Drop the output that cannot be written, until the process exits or calls `raise_stdout_errors`."""
     _open_closed_streams()
     ignore_write_errors(sys.__stdout__)
     ignore_write_errors(sys.__stderr__)
@@ -25,7 +25,7 @@ def tolerating_lost_output() -> Iterator[None]:
         ignore_write_errors(sys.__stdout__)  # a handler's failed output may still be in the buffer
 
 
-def end_startup() -> None:
+def raise_stdout_errors() -> None:
     """Raise the errors of stdout while the server runs, because a handler may write data there."""
     raise_write_errors(sys.__stdout__)
 

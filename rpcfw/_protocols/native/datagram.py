@@ -33,7 +33,7 @@ from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
 from rpcfw._protocols.dispatcher.compiled import compiled_dispatch, compiled_method
 from rpcfw._protocols.dispatcher.lost_calls import log_lost_call
 from rpcfw._protocols.dispatcher.tasks import STARTS_AT_ONCE, may_nest
-from rpcfw._protocols.native.datagram_routes import Route, find_route, route_of
+from rpcfw._protocols.native.datagram_routes import SEARCH_S, Route, ServerAddresses, route_of
 from rpcfw._protocols.native.wire.frames import (
     BY_NAME,
     END,
@@ -61,10 +61,6 @@ SCHEME: Final = "udp"
 _REQUEST_FLAGS: Final = END | METADATA | ONEWAY
 _CACHED_METADATA: Final = 128
 """The number of distinct metadata values for which a server remembers the method."""
-_SEARCH_S: Final = 1.0
-"""How long a client looks for another route after an error. It starts at most one search in that time."""
-_LOCAL_SEARCH_S: Final = 0.05
-"""How long the first call to `localhost` waits to learn whether the server uses IPv4 or IPv6."""
 _pack_header = HEADER.pack
 
 
@@ -92,6 +88,7 @@ class DatagramChannel(RetryableHandler):
         self._link: DatagramLink | None = None
         self._loop: asyncio.AbstractEventLoop  # set together with `_link`
         self._prefixes: dict[MethodSpec, _Prefix] = {}  # from the last call of each method
+        self._addresses = ServerAddresses(endpoint)
         self._route: Route  # set together with `_link`
         self._receiver = _Pongs(self._on_error)
         self._search: asyncio.Task[None] | None = None
@@ -172,25 +169,19 @@ class DatagramChannel(RetryableHandler):
         return _Prefix(codec_of(spec), call.metadata_bytes, with_metadata(named, b""))
 
     async def _opened(self) -> DatagramLink:
-        if self._link is None or self._link.is_closing():
-            async with self._opening:
-                if not self._closed and (self._link is None or self._link.is_closing()):
-                    self._loop = asyncio.get_running_loop()
-                    await self._open(await self._first_address())
-                if self._closed:
-                    raise RpcError(Code.UNAVAILABLE, "this client is closed", executed=False)
-        assert self._link is not None
+        async with self._opening:
+            is_open = self._link is not None and not self._link.is_closing()
+            if not is_open and not self._closed:
+                self._loop = asyncio.get_running_loop()
+                await self._addresses.look_up()
+                await self._open()
+        if self._closed or self._link is None:
+            raise RpcError(Code.UNAVAILABLE, "this client is closed", executed=False)
         return self._link
 
-    async def _first_address(self) -> Endpoint:
-        """Return where to send the first call. `localhost` often prefers ::1, but most servers listen on IPv4."""
-        if self.endpoint.host == "localhost" and (found := await find_route(self.endpoint, _LOCAL_SEARCH_S)):
-            return found[0]
-        return self.endpoint
-
-    async def _open(self, endpoint: Endpoint) -> None:
+    async def _open(self) -> None:
         """Open a socket, which replaces the current one. Raises RpcError."""
-        link = await DatagramTransport().connect(endpoint, lambda: self._receiver)
+        link = await self._addresses.open(self._receiver)
         if self._closed:
             link.close()
             return
@@ -204,18 +195,15 @@ class DatagramChannel(RetryableHandler):
         now = self._loop.time()
         is_searching = self._search is not None and not self._search.done()
         if not (self._closed or is_searching) and now >= self._may_search_at:
-            self._may_search_at = now + _SEARCH_S
+            self._may_search_at = now + SEARCH_S
             self._search = self._loop.create_task(self._change_route(), context=contextvars.Context())
 
     async def _change_route(self) -> None:
         """Replace the socket if the server answers on another route."""
-        found = await find_route(self.endpoint, _SEARCH_S)
-        if found is None:
-            return
-        endpoint, route = found
-        if route != self._route:
+        route = await self._addresses.search()
+        if route is not None and route != self._route:
             with contextlib.suppress(RpcError):  # the next error starts another search
-                await self._open(endpoint)
+                await self._open()
                 message = "one-way calls to %s may be lost, because an address has changed; now sending from %s to %s"
                 logger.warning(message, self.endpoint.address, route.client, route.server)
 

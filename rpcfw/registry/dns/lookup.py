@@ -108,7 +108,8 @@ class DnsResolver:
         try:
             answer = await self._search(self._current_resolver(), name, kind)
         except dns.resolver.NXDOMAIN:
-            self._resolver = None  # Windows has no file that shows whether a VPN has added its name server
+            # A VPN may have added a name server. Not every system shows that in resolv.conf.
+            self._resolver = None
             return DnsAnswer((), exists=False)
         except dns.resolver.NoAnswer:
             return DnsAnswer(())

@@ -1,15 +1,14 @@
 """A UDP client follows its server to another address, and keeps its socket through a restart."""
 
 import asyncio
+import socket
 from unittest import mock
 
 import pytest
 
 import rpcfw
 from examples.ports import free_port
-from rpcfw._protocols.native import datagram
-from rpcfw.transport import datagram as datagram_transport
-from rpcfw.transport import racing
+from rpcfw._protocols.native import datagram_routes
 from tests.support.harness import until
 
 pytestmark = pytest.mark.both_loops
@@ -26,15 +25,15 @@ class Meter:
 
 
 @pytest.fixture(autouse=True)
-def both_families(monkeypatch):
+def resolve(monkeypatch):
     """Resolve every name to ::1 first, and then to 127.0.0.1."""
 
-    async def resolve(host, port):
+    def addresses(host, port):
         return ["::1", "127.0.0.1"] if host in ("localhost", "meter.test") else [host]
 
-    monkeypatch.setattr(racing, "resolve", resolve)
-    monkeypatch.setattr(datagram_transport, "resolve", resolve)
-    monkeypatch.setattr(datagram, "_LOCAL_SEARCH_S", 60)
+    monkeypatch.setattr(datagram_routes, "resolve", resolve := mock.AsyncMock(side_effect=addresses))
+    monkeypatch.setattr(datagram_routes, "_REFUSAL_S", 60)
+    return resolve
 
 
 async def report_until_one_arrives(client, meter):
@@ -86,18 +85,29 @@ async def test_a_new_address_of_the_client_gets_a_new_socket(caplog):
     assert "an address has changed" in caplog.text
 
 
-async def test_a_restart_fails_no_call_and_keeps_the_socket(caplog, monkeypatch):
+async def test_a_restart_fails_no_call_and_keeps_the_socket(caplog, resolve):
     meter, port = Meter(), free_port()
-    monkeypatch.setattr(datagram, "find_route", search := mock.AsyncMock(wraps=datagram.find_route))
     async with rpcfw.connect(f"udp://meter.test:{port}") as client:
         async with rpcfw.serve(meter, listen=f"udp://[::1]:{port}"):
             await report_until_one_arrives(client, meter)
         link = client.channels[0]._link
         async with asyncio.timeout(60):
-            while not search.called:
+            while client.channels[0]._search is None:
                 await client.stub(Meter).report(0)
                 await asyncio.sleep(0.01)
         async with rpcfw.serve(meter, listen=f"udp://[::1]:{port}"):
             await report_until_one_arrives(client, meter)
         assert client.channels[0]._link is link
     assert not caplog.messages
+    assert resolve.call_count == 1
+
+
+async def test_the_first_call_reaches_a_server_on_localhost_that_is_too_busy_to_answer(monkeypatch):
+    monkeypatch.setattr(datagram_routes, "_REFUSAL_S", 0.5)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
+        server.bind(("127.0.0.1", 0))
+        server.settimeout(60)
+        async with rpcfw.connect(f"udp://localhost:{server.getsockname()[1]}") as client:
+            await client.stub(Meter).report(0)
+        while b"tests.Meter/report" not in server.recv(1000):
+            pass
