@@ -121,6 +121,18 @@ class ValueReader:
             return self._object(value, self._definitions[schema["name"]], path)
         return _untyped(value, path)
 
+    def model_example(self, parameter: Schema) -> str:
+        """Return an argument such as ``book='{"id": ...}'`` for a model parameter, or else an empty string."""
+        if parameter["type"]["kind"] != "ref":
+            return ""
+        return f"{parameter['name']}='{self._sample(parameter['type'])}'"
+
+    def is_part_of(self, name: str, parameter: Schema) -> bool:
+        """Return whether a name such as ``id`` or ``book.id`` refers to a field of a model parameter."""
+        if parameter["type"]["kind"] != "ref":
+            return False
+        return name.removeprefix(f"{parameter['name']}.") in self._field_names(parameter["type"])
+
     def shown(self, value: Any, schema: Schema) -> Any:
         """Return a received value with its protobuf messages as JSON. A message that has no JSON remains bytes."""
         kind = schema["kind"]

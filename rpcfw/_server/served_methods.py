@@ -13,6 +13,7 @@ from rpcfw._core.call import Call, Handler, Middleware, chain, serving
 from rpcfw._core.checks.built_in import SETTLES_RESULTS, is_built_in_class
 from rpcfw._core.checks.capabilities import provides
 from rpcfw._core.checks.scopes import inside_only_for
+from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import MethodSpec, ServiceSpec, implemented_spec, spec_of, specs_of
 from rpcfw._core.interface.declare import extensions_in
@@ -222,7 +223,7 @@ def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]
     other services are exposed unless another object provides them as its primary service. A base service that
     comes with a derived one is left out if another object provides it too.
     """
-    primaries = [spec_of(implementation) for implementation in implementations]
+    primaries = [_primary_service(implementation) for implementation in implementations]
     names = {spec.name for spec in primaries}
     offered = [
         (implementation, spec)
@@ -236,6 +237,20 @@ def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]
         for implementation, spec in offered
         if counts[spec.name] == 1 or not extensions_in(implementation.__class__, spec)
     ]
+
+
+def _primary_service(implementation: object) -> ServiceSpec:
+    """Return the service of a positional argument of `serve`. Raise InterfaceError with a fix if it has none."""
+    try:
+        return spec_of(implementation)
+    except InterfaceError:
+        if isinstance(implementation, str | Endpoint):
+            fix = 'pass an address by keyword, as in serve(Shop(), listen="tcp://127.0.0.1:7000")'
+        elif type(implementation) in (list, tuple):
+            fix = "pass each service as a separate argument, as in serve(*services)"
+        else:
+            raise
+        raise InterfaceError(f"expected a service, got {type(implementation).__name__}; {fix}") from None
 
 
 def _applied(middleware: Sequence[Any], method: MethodSpec | None = None) -> Iterator[Any]:

@@ -14,12 +14,13 @@ from typing import Any, Generic, Self, TypeVar
 
 from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._core.call import Middleware
+from rpcfw._core.checks.arguments import shown
 from rpcfw._core.checks.async_only import async_only
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import ServiceSpec, spec_of
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw._server.server import Server
-from rpcfw.errors import Code, RpcError
+from rpcfw.errors import Code, InterfaceError, RpcError
 from rpcfw.naming.address import endpoints_of
 from rpcfw.naming.desired_state import DesiredEntry
 from rpcfw.naming.queries import all_holders, find_holder, not_found_error, open_name
@@ -252,7 +253,7 @@ async def locate(
     async with _closing(registry):
         _, _, registry_timeout_s = endpoints_of(url)
         found = await find_holder(registry, name, registry_timeout_s)
-    spec = spec_of(interface)
+    spec = _spec_for_lookup(interface)
     if found.service != spec.name:
         raise RpcError(
             Code.FAILED_PRECONDITION,
@@ -261,6 +262,21 @@ async def locate(
             executed=False,
         )
     return found.endpoint
+
+
+def _spec_for_lookup(interface: object) -> ServiceSpec:
+    """Return the service of an interface. Raise InterfaceError with a fix if given a name or a stub instead."""
+    if isinstance(interface, str):
+        raise InterfaceError(f"pass the interface class, not its name {interface!r}, to `lookup`")
+    try:
+        return spec_of(interface)
+    except InterfaceError:
+        service = getattr(interface, "service", None)
+        if not isinstance(service, ServiceSpec):
+            raise
+        raise InterfaceError(
+            f"{shown(interface)} is a stub, not an interface; pass {service.interface.__name__} to `lookup`"
+        ) from None
 
 
 @contextlib.asynccontextmanager

@@ -53,7 +53,7 @@ def read_arguments(
             )
         named, typed = _json_arguments(typed[0], list(parameters), signature), ()
     found = {
-        name: reader.from_json(value, _parameter_named(parameters, name, signature)["type"], name)
+        name: reader.from_json(value, _parameter_named(parameters, name, signature, reader)["type"], name)
         for name, value in with_field_names(named, method["parameters"]).items()
     }
     seen: set[str] = set()
@@ -61,17 +61,21 @@ def read_arguments(
         name, equals, text = pair.partition("=")
         name = _declared_name(name.strip(), method)
         if not equals:
-            fix = _as_pair(pair, [name for name in parameters if name not in seen])
+            fix = _as_pair(
+                pair, {name: each for name, each in parameters.items() if name not in seen}, reader
+            )
             raise ValueProblem(
                 f"invalid argument {pair!r}: expected key=value{fix}; method signature: {signature}"
             )
         if name in seen:
             raise ValueProblem(f"duplicate argument {name!r} in {pair!r}; method signature: {signature}")
         seen.add(name)
-        found[name] = reader.from_text(text, _parameter_named(parameters, name, signature)["type"], name)
+        parameter = _parameter_named(parameters, name, signature, reader)
+        found[name] = reader.from_text(text, parameter["type"], name)
     missing = [name for name, parameter in parameters.items() if parameter["required"] and name not in found]
     if missing:
-        raise ValueProblem(f"missing required argument {missing[0]!r}; method signature: {signature}")
+        fix = _as_model(parameters[missing[0]], reader)
+        raise ValueProblem(f"missing required argument {missing[0]!r}{fix}; method signature: {signature}")
     return found
 
 
@@ -136,16 +140,27 @@ def _check_encoding(typed: Sequence[str]) -> None:
             ) from None
 
 
-def _as_pair(word: str, missing: Sequence[str]) -> str:
+def _as_pair(word: str, missing: Mapping[str, Schema], reader: ValueReader) -> str:
     """Suggest the ``key=value`` form for an argument that was given without a key."""
     if "://" in word:
         return "; specify the server URL before the method name, or use -e URL"
     if word in missing:
-        return f"; use {word}=VALUE"
-    return f"; use {missing[0]}={shlex.quote(word)}" if missing else ""
+        return _as_model(missing[word], reader) or f"; use {word}=VALUE"
+    if not missing:
+        return ""
+    first = next(iter(missing))
+    return _as_model(missing[first], reader) or f"; use {first}={shlex.quote(word)}"
 
 
-def _parameter_named(parameters: Mapping[str, Schema], name: str, signature: str) -> Schema:
+def _as_model(parameter: Schema, reader: ValueReader) -> str:
+    """Suggest how to write the argument for a model parameter. Return an empty string for another parameter."""
+    example = reader.model_example(parameter)
+    return f"; write a model as JSON, such as {example}" if example else ""
+
+
+def _parameter_named(
+    parameters: Mapping[str, Schema], name: str, signature: str, reader: ValueReader
+) -> Schema:
     if name not in parameters:
         # `parameters` omits a stream parameter, so it can only be recognized in the text of the signature.
         streamed = (
@@ -153,7 +168,8 @@ def _parameter_named(parameters: Mapping[str, Schema], name: str, signature: str
             if f"{name}: AsyncIterator" not in signature
             else f"; stream items are read from stdin, or from a file with {name}=@FILE"
         )
-        hint = suggestion(name, parameters)
+        models = [each for each in parameters.values() if reader.is_part_of(name, each)]
+        hint = _as_model(models[0], reader) if models else suggestion(name, parameters)
         raise ValueProblem(f"unknown parameter {name!r}{streamed}; method signature: {signature}{hint}")
     return parameters[name]
 

@@ -99,6 +99,8 @@ def _resolve(module: ModuleType, target: str) -> Any:
                 name for name, value in vars(module).items() if _is_service_class(value, module)
             )
             hint = f"; available services: {known}" if known else ""
+            if "(" in thing:
+                hint = f"; name a factory function that takes no arguments, without parentheses, as in {where}:create"
             raise CommandError(f"{where} has no attribute {thing!r}{hint}", Exit.USAGE)
         found = getattr(found, part)
     return found
@@ -355,7 +357,8 @@ def _instance(thing: Any) -> Any:
     except TypeError as error:
         message = (
             f"{_name(thing)} cannot be instantiated without arguments: {error}; "
-            "specify a factory function instead"
+            f"specify a factory function instead: define `def create(): return {thing.__name__}(...)`, "
+            "and name it in the target, as in app.py:create"
         )
         raise CommandError(message, Exit.USAGE) from None
     return thing()

@@ -37,6 +37,12 @@ def options_of(function: Any) -> MethodOptions | None:
     return found if isinstance(found, MethodOptions) else None
 
 
+def has_own_options(cls: type) -> bool:
+    """Return whether `@method(...)` or `@idempotent` has set an option on a class itself, rather than on a base."""
+    options: MethodOptions = vars(cls).get(_ATTRIBUTE, NO_OPTIONS)
+    return dataclasses.replace(options, local=False) != NO_OPTIONS
+
+
 def attach(function: Any, options: MethodOptions) -> None:
     """Add options to a function. Raises InterfaceError if an option is already set to a different value."""
     merged: dict[str, Any] = {}

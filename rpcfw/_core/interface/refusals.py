@@ -98,6 +98,8 @@ def fix_for(node: Node) -> str:
         return "remove the parameter, and call rpcfw.http.current_request()"
     if target.__module__ == "starlette.responses":
         return "return the body, and call rpcfw.http.set_response() for the status and headers"
+    if _is_session(target):
+        return "to inject a session, give the parameter a default such as rpcfw.Depends(get_session)"
     root = str(target.__module__).partition(".")[0]
     if root == "pydantic":
         return "use str or another built-in type, and check the format with a validator"
@@ -109,6 +111,13 @@ def fix_for(node: Node) -> str:
         "make it a dataclass, a msgspec.Struct, a pydantic model, a TypedDict or a NamedTuple, "
         "or use rpcfw.register_type"
     )
+
+
+def _is_session(cls: type) -> bool:
+    """Return whether a class is a SQLAlchemy session, without importing SQLAlchemy."""
+    session = getattr(sys.modules.get("sqlalchemy.orm"), "Session", ())
+    async_session = getattr(sys.modules.get("sqlalchemy.ext.asyncio"), "AsyncSession", ())
+    return issubclass(cls, (session, async_session))
 
 
 def ambiguity(distinction: Distinction, names: list[str]) -> str:

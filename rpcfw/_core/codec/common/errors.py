@@ -50,6 +50,11 @@ class PlacedError(MessageError):
         problem, found, path = self._parts
         return PlacedError(problem, found, re.sub(r"^\[(\d+)", lambda at: f"[{int(at[1]) + count}", path))
 
+    def with_advice(self, advice: str) -> PlacedError:
+        """Return a copy of this error whose message ends with `advice`. Its summary stays the same."""
+        problem, found, path = self._parts
+        return PlacedError(problem, f"{found}; {advice}", path)
+
     def without_value(self) -> PlacedError:
         """Return a copy of this error that does not show the value."""
         problem, _, path = self._parts

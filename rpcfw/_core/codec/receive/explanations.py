@@ -203,12 +203,26 @@ def explained(node: Node, validate: Convert) -> Convert:
             return validate(value)
         except ValueError as error:
             problem = explain_conversion(error, value, node, has_secrets=holds_secrets(node))
+            if model := _model_that_rejected_a_row(error):
+                advice = f"to send an object such as an ORM row, set from_attributes=True on {model}"
+                problem = problem.with_advice(advice)
         try:
             raise problem  # outside of the handler, because the original error may show a secret
         finally:
             del problem  # its traceback refers to this frame
 
     return convert
+
+
+def _model_that_rejected_a_row(error: ValueError) -> str:
+    """Return the name of a model that was given an object but does not read attributes, or an empty string."""
+    problems = _pydantic_problems(error)
+    if not problems or problems[0].get("type") != "model_type":
+        return ""
+    # pydantic never reads the attributes of objects from these modules.
+    if type(problems[0]["input"]).__module__ in ("builtins", "datetime", "collections"):
+        return ""
+    return str(problems[0].get("ctx", {}).get("class_name", ""))
 
 
 def skip_known(value: object) -> None:
