@@ -90,6 +90,58 @@ class BudgetShare:
         self.used -= size
 
 
+class StreamMemory:
+    """The memory of a stream whose window has grown.
+
+    Its large messages arrive in that window, so it reserves the larger of the growth and the messages, not their sum.
+    A larger window therefore does not make a message fail.
+
+    Args:
+        budget: The budget to reserve memory from.
+    """
+
+    __slots__ = ("_budget", "_growth_bytes", "_message_bytes")
+
+    def __init__(self, budget: Budget) -> None:
+        self._budget = budget
+        self._growth_bytes = 0
+        self._message_bytes = 0
+
+    def take(self, size: int) -> bool:
+        """Count a large message of the stream. Return False if the budget has no room for it."""
+        needed = self._message_bytes + size - self._reserved_bytes
+        if needed > 0 and not self._budget.take(needed):
+            return False
+        self._message_bytes += size
+        return True
+
+    def give(self, size: int) -> None:
+        """Stop counting a large message."""
+        before = self._reserved_bytes
+        self._message_bytes -= size
+        self._budget.give(before - self._reserved_bytes)
+
+    def reserve_growth(self, size: int) -> bool:
+        """Count a growth of the window. Return False if the budget has no room for data that has not arrived yet."""
+        needed = max(0, self._growth_bytes + size - self._reserved_bytes)
+        if not self._budget.take_early(needed):
+            return False
+        self._growth_bytes += size
+        return True
+
+    def release_growth(self) -> int:
+        """Stop counting the whole growth of the window, and return its size."""
+        growth_bytes = self._growth_bytes
+        before = self._reserved_bytes
+        self._growth_bytes = 0
+        self._budget.give(before - self._reserved_bytes)
+        return growth_bytes
+
+    @property
+    def _reserved_bytes(self) -> int:
+        return max(self._growth_bytes, self._message_bytes)
+
+
 class EarlyMemory:
     """Tracks the memory that one connection has preallocated for partially received bodies.
 
