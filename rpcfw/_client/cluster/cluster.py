@@ -347,6 +347,10 @@ class Cluster(RetryableHandler):
                 node.paused(now)
         for peer in list(self._peers.values()):
             peer.check(now, late_s)
+        for peer in list(self._leaving.values()):
+            if peer.is_frozen_while_leaving(now, late_s):
+                for pool in self._pools.values():
+                    pool.take_calls_from(peer, now)
 
     def _peer_changed(self, peer: Peer, event: ClusterEvent | None) -> None:
         """Update each service's available nodes after a server's state changed, and emit `event` if given."""

@@ -19,7 +19,7 @@ from rpcfw._client.cluster.node import Node
 from rpcfw._core.call import Call, RuledCall
 from rpcfw._core.call_route import CallRoute
 from rpcfw._protocols.calls.attempts import Abandoned
-from rpcfw._protocols.native.client.channel import Channel
+from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw.limiter import RetryBudget
 
 
@@ -36,10 +36,10 @@ class Handover:
         self._budget = RetryBudget()
         self._answered = 0  # calls already deposited in the budget
 
-    def move_calls(self, stalled: Iterable[Node], nodes: Collection[Node], now: float) -> None:
-        """Abort the calls that are waiting on the `stalled` nodes, so that they can be resent to other nodes.
+    def move_calls(self, stalled: Iterable[PooledConnection], nodes: Collection[Node], now: float) -> None:
+        """Abort the calls that are waiting on the `stalled` connections, so that they can be resent to other nodes.
 
-        `nodes` contains all nodes of the service, including the stalled ones.
+        `nodes` contains all nodes of the service, including any stalled ones.
         """
         # Successful calls earn the budget. They are added up here, so that the calls themselves do no extra work.
         answered = sum(node.statistics.successes for node in nodes)
@@ -64,13 +64,11 @@ class Handover:
                 can_reroute(call) and call.method.idempotent and not was_moved and self._budget.withdraw(now)
             )
 
-        for node in stalled:
-            if isinstance(node.channel, Channel):
-                for connection in node.channel.connections:
-                    # Fail the matching queued calls with `Unsent`.
-                    connection.turn_away(can_reroute)
-                    # Fail the matching calls that were already sent with `Abandoned`.
-                    connection.abandon(approve_resend)
+        for connection in stalled:
+            # Fail the matching queued calls with `Unsent`.
+            connection.turn_away(can_reroute)
+            # Fail the matching calls that were already sent with `Abandoned`.
+            connection.abandon(approve_resend)
 
 
 def moved(call: Call, error: Abandoned, now: float) -> Call:

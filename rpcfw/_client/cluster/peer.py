@@ -12,7 +12,7 @@ import contextvars
 import enum
 import errno
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from rpcfw._client.channels import Services, channel_to
@@ -109,6 +109,7 @@ class Peer:
         self.unhealthy: frozenset[str] = frozenset()
         self.uses = 0
         self.losses = 0
+        self._was_up_when_unlisted = False
         self.lost_at = -math.inf
         self.was_silent = False
         self.context = contextvars.Context()
@@ -170,6 +171,7 @@ class Peer:
 
     def unlist(self) -> None:
         """Emit the events that a graceful close has postponed, if any, because the peer will not reconnect."""
+        self._was_up_when_unlisted = self.up
         if self._state is not State.RECONNECTING:
             return
         # A server that shuts down leaves its registry, and then sends its clients away.
@@ -225,12 +227,26 @@ class Peer:
         elif self._last_chance is None:
             self._last_chance = PeerTimer(_LAST_CHANCE_S, self._end_last_chance, steps=3)
 
+    def is_frozen_while_leaving(self, now: float, late_s: float) -> bool:
+        """Like `check`, but for a peer that is leaving. Return whether its remaining calls wait on a silent server."""
+        # A server that has announced its shutdown is left to finish its calls.
+        if not self._was_up_when_unlisted or not isinstance(self.channel, Channel):
+            return False
+        return self._probe_connections(self.channel.open_connections, now, late_s)
+
     def _probe(self, now: float, late_s: float) -> bool:
+        return isinstance(self.channel, Channel) and self._probe_connections(
+            self.channel.connections, now, late_s
+        )
+
+    def _probe_connections(
+        self, connections: Collection[PooledConnection], now: float, late_s: float
+    ) -> bool:
         """Ping the server if it has gone silent during a call, and return whether a ping has timed out."""
-        if not isinstance(self.channel, Channel) or not (connections := self.channel.connections):
+        if not connections:
             return False
         heard_at = max(_alive_at(connection) for connection in connections)
-        awaits_first_heartbeat = not self.up and not self.draining
+        awaits_first_heartbeat = not (self.up or self.draining or self._was_up_when_unlisted)
         has_calls = awaits_first_heartbeat or any(connection.pending for connection in connections)
         needs_ping = self._silence.check(now, heard_at, late_s, has_calls=has_calls)
         if needs_ping and self._silence.may_ping(now, self._min_ping_interval_s()):
