@@ -9,17 +9,27 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+from typing import NamedTuple
 
 from rpcfw.errors import Code, RpcError
-from rpcfw.naming.interface import Claim
+from rpcfw.naming.interface import Claim, Refusal
 from rpcfw.naming.tenure import Tenure
 from rpcfw.registry import Registration
 
 SHARD_SIZE = 16
 """The maximum number of registrations and names under one lease."""
 
-EntryId = tuple[bool, str]
-"""`(True, name)` for a name binding, or `(False, Registration.key)` for a registration."""
+
+class EntryId(NamedTuple):
+    """Identifies a name binding by its name, or a registration by its `Registration.key`."""
+
+    is_name: bool
+    key: str
+
+    @classmethod
+    def refused_by(cls, refusal: Refusal) -> EntryId:
+        """Return the ID of the entry that a registry has rejected."""
+        return cls(refusal.is_name, refusal.what)
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -43,9 +53,9 @@ class DesiredEntry:
     tenure: Tenure = dataclasses.field(default_factory=Tenure, repr=False)
 
     @property
-    def what(self) -> EntryId:
+    def id(self) -> EntryId:
         """The ID that all entries for the same name or registered server share."""
-        return bool(self.name), self.name or self.registration.key
+        return EntryId(is_name=bool(self.name), key=self.name or self.registration.key)
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -103,8 +113,8 @@ class DesiredState:
         Raises:
             RpcError: with code ALREADY_EXISTS if this process has already bound the name and `entry.replace` is false.
         """
-        shard = self._shard_of.get(entry.what) or self._add_key(entry.what)
-        stack = shard.held[entry.what]
+        shard = self._shard_of.get(entry.id) or self._add_key(entry.id)
+        stack = shard.held[entry.id]
         if entry.name and stack:
             if not entry.replace:
                 message = (
@@ -118,32 +128,32 @@ class DesiredState:
 
     def drop(self, entry: DesiredEntry) -> bool:
         """Remove a registration or name binding, and return whether the registries need to be updated."""
-        shard = self._shard_of.get(entry.what)
-        if shard is None or entry not in (stack := shard.held[entry.what]):
+        shard = self._shard_of.get(entry.id)
+        if shard is None or entry not in (stack := shard.held[entry.id]):
             return False
         was_published = stack[-1] is entry
         stack.remove(entry)
         if not stack:
-            self._remove_key(entry.what)
+            self._remove_key(entry.id)
         elif was_published:
             self._mark_changed(shard)
         return was_published
 
-    def lose(self, what: EntryId, message: str) -> None:
+    def lose(self, entry_id: EntryId, message: str) -> None:
         """Remove a name binding that this process no longer owns. `message` explains why the name was lost."""
-        if what in self._shard_of:
-            for entry in self._remove_key(what):
+        if entry_id in self._shard_of:
+            for entry in self._remove_key(entry_id):
                 entry.lost = message
 
-    def published(self, what: EntryId) -> DesiredEntry | None:
+    def published(self, entry_id: EntryId) -> DesiredEntry | None:
         """Return the entry that takes precedence for a name or server, if there is any."""
-        shard = self._shard_of.get(what)
-        return None if shard is None else shard.held[what][-1]
+        shard = self._shard_of.get(entry_id)
+        return None if shard is None else shard.held[entry_id][-1]
 
     def clear(self) -> None:
         """Remove all entries."""
-        for what in [*self._shard_of]:
-            self._remove_key(what)
+        for entry_id in [*self._shard_of]:
+            self._remove_key(entry_id)
 
     def changed_since(self, number: int) -> list[Shard]:
         """Return the shards that changed after the given sequence number.
@@ -152,24 +162,24 @@ class DesiredState:
         """
         return [*itertools.takewhile(lambda shard: shard.number > number, reversed(self.shards))]
 
-    def _add_key(self, what: EntryId) -> Shard:
+    def _add_key(self, entry_id: EntryId) -> Shard:
         if not self._shards_with_room:
             # Shards are never deleted, so their count is a unique suffix for the lease ID.
             self._shards_with_room.append(
                 Shard(f"{self._lease}-{len(self.shards)}" if self.shards else self._lease)
             )
-        shard = self._shard_of[what] = self._shards_with_room[-1]
-        shard.held[what] = []
+        shard = self._shard_of[entry_id] = self._shards_with_room[-1]
+        shard.held[entry_id] = []
         if len(shard.held) == SHARD_SIZE:
             self._shards_with_room.pop()
         return shard
 
-    def _remove_key(self, what: EntryId) -> list[DesiredEntry]:
-        shard = self._shard_of.pop(what)
+    def _remove_key(self, entry_id: EntryId) -> list[DesiredEntry]:
+        shard = self._shard_of.pop(entry_id)
         if len(shard.held) == SHARD_SIZE:
             self._shards_with_room.append(shard)
         self._mark_changed(shard)
-        return shard.held.pop(what)
+        return shard.held.pop(entry_id)
 
     def _mark_changed(self, shard: Shard) -> None:
         self.number += 1

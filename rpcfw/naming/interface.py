@@ -18,8 +18,6 @@ LEASE_S = 10.0
 """The default time for which a registration remains after its server has died."""
 ACCEPTS_CHANGES = "rpcfw-registry-changes"
 """The metadata key with which a watcher asks for changes instead of complete lists. Older registries ignore it."""
-TAKEN_ADVICE = "; use rebind or choose another name"
-"""The end of the refusal of a name that another server holds."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

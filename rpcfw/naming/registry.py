@@ -23,8 +23,8 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.address import endpoints_of
-from rpcfw.naming.desired_state import DesiredEntry, DesiredState
-from rpcfw.naming.interface import TAKEN_ADVICE, NameService, Refusal
+from rpcfw.naming.desired_state import DesiredEntry, DesiredState, EntryId
+from rpcfw.naming.interface import NameService, Refusal
 from rpcfw.naming.replica import RegistryReplica
 from rpcfw.naming.view import Entries, EntryChanges, View
 from rpcfw.registry import Registration
@@ -220,7 +220,7 @@ class NamingRegistry:
         """
         self._check_open()
         # Skip the registries that are known to be down. If all are, try them anyway.
-        replicas = [replica for replica in self._replicas if not replica.problem] or self._replicas
+        replicas = [replica for replica in self._replicas if not replica.connect_error] or self._replicas
         asking: dict[asyncio.Future[T], RegistryReplica] = {
             asyncio.ensure_future(question(self._query_stub(replica.address))): replica
             for replica in replicas
@@ -328,20 +328,21 @@ class NamingRegistry:
 
     def _responses_to(self, entry: DesiredEntry) -> _Responses:
         answered = [replica for replica in self._replicas if replica.confirmed >= entry.number]
-        refusals = [replica.refused[entry.what] for replica in answered if entry.what in replica.refused]
-        more_may_come = any(replica not in answered and not replica.problem for replica in self._replicas)
+        refusals = [replica.refused[entry.id] for replica in answered if entry.id in replica.refused]
+        more_may_come = any(
+            replica not in answered and not replica.connect_error for replica in self._replicas
+        )
         acceptances = len(answered) - len(refusals)
         return _Responses(acceptances > 0, refusals, more_may_come)
 
     def _why_not_accepted(self, entry: DesiredEntry, refusals: Sequence[Refusal]) -> str:
-        _, key = entry.what
+        key = entry.id.key
         if self._hub.closed:
             return f"failed to register {key}: the registry was closed"
         if refusals:
             return f"failed to register {key}: {refusals[0].message}"
         reasons = [
-            replica.problem or replica.fault or f"the registry {replica.url} did not respond"
-            for replica in self._replicas
+            replica.error or f"the registry {replica.url} did not respond" for replica in self._replicas
         ]
         return f"failed to register {key} within {self._timeout_s:g} s: {'; '.join(reasons)}"
 
@@ -350,7 +351,8 @@ class NamingRegistry:
         ends_at = asyncio.get_running_loop().time() + LEAVING_S
         number = self._desired.number
         while any(
-            replica.is_up and not replica.fault and replica.confirmed < number for replica in self._replicas
+            replica.is_connected and not replica.error and replica.confirmed < number
+            for replica in self._replicas
         ):
             if not await self._notifier.changes_before(ends_at):
                 return
@@ -420,15 +422,9 @@ class NamingRegistry:
 
     def status_changed(self, replica: RegistryReplica) -> None:
         """Update the `problem` attribute when a registry's status changes. Called by `RegistryReplica`."""
-        # A replica has a `problem` if it cannot connect, and a `fault` if it is connected (`is_up`) but requests fail.
-        # `is_unavailable` means that the registry is unreachable, or has lost contact with its cluster.
-        self._problems.report(replica.address, replica.problem or replica.fault)
-        if all(replica.is_unavailable for replica in self._replicas):
-            self.problem = "; ".join(replica.problem or replica.fault for replica in self._replicas)
-        else:
-            faults = [replica.fault for replica in self._replicas if not replica.is_unavailable]
-            self.problem = next(filter(None, faults), "")
-        if replica.problem:
+        self._problems.report(replica.address, replica.error)
+        self.problem = self._overall_problem()
+        if replica.connect_error:
             trusted_until = asyncio.get_running_loop().time() + replica.lease_s
             for service, view in self._views.items():
                 view.disconnected(replica.address, trusted_until)
@@ -436,16 +432,25 @@ class NamingRegistry:
         self._end_taken_bindings(replica)
         self._notifier.notify()
 
+    def _overall_problem(self) -> str:
+        """Return every error if no registry is available, or else the first error of one that is."""
+        available = [replica for replica in self._replicas if not replica.is_unavailable]
+        if not available:
+            return "; ".join(replica.error for replica in self._replicas)
+        return next((replica.error for replica in available if replica.error), "")
+
     def _end_taken_bindings(self, replica: RegistryReplica) -> None:
         """End the bindings whose names a registry has given to other servers while it had no lease for them."""
-        for what in replica.refused_since:
-            refusal, entry = replica.refused[what], self._desired.published(what)
+        for entry_id in replica.refused_since:
+            refusal = replica.refused[entry_id]
+            entry = self._desired.published(entry_id)
             # `_until_accepted` reports the refusal of a binding that is being entered.
             if entry is None or not entry.tenure.has_begun or replica.confirmed < entry.number:
                 continue
             if refusal.code == Code.ALREADY_EXISTS and self._must_yield(entry, replica):
-                fact = refusal.message.removesuffix(TAKEN_ADVICE)
-                message = f"{fact}, which took it while {replica.url} had no lease for this server"
+                message = (
+                    f"this server lost its name while {replica.url} had no lease for it: {refusal.message}"
+                )
                 self.name_lost(dataclasses.replace(refusal, message=message))
 
     def _must_yield(self, entry: DesiredEntry, refusing: RegistryReplica) -> bool:
@@ -454,7 +459,7 @@ class NamingRegistry:
         keeping = [
             replica.address
             for replica in self._replicas
-            if entry.what not in replica.refused and entry.tenure.is_kept_by(replica.address, now)
+            if entry.id not in replica.refused and entry.tenure.is_kept_by(replica.address, now)
         ]
         if not keeping:
             return True
@@ -462,13 +467,12 @@ class NamingRegistry:
         # So the server that has the registry with the lowest address waits longer.
         has_lowest_address = min(keeping) < refusing.address
         leases = 2 * _RIVAL_LEASES if has_lowest_address else _RIVAL_LEASES
-        return now - refusing.refused_since[entry.what] > leases * refusing.lease_s
+        return now - refusing.refused_since[entry.id] > leases * refusing.lease_s
 
     def name_lost(self, refusal: Refusal) -> None:
         """Log and remove a name binding that another process has replaced or removed. Called by `RegistryReplica`."""
         log.warning("%s", refusal.message)
-        # Entries are identified by `(is_name, key)`, and `refusal.what` is only the key.
-        self._desired.lose((True, refusal.what), refusal.message)
+        self._desired.lose(EntryId.refused_by(refusal), refusal.message)
         self._desired_changed()
         self._notifier.notify()
 

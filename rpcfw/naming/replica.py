@@ -62,7 +62,7 @@ class ReplicaObserver(Protocol):
         ...
 
     def status_changed(self, replica: RegistryReplica) -> None:
-        """Handle a change in the status of a registry connection, such as `is_up` or `problem`."""
+        """Handle a change in the status of a registry connection, such as `is_connected` or `error`."""
         ...
 
     def name_lost(self, refusal: Refusal) -> None:
@@ -82,8 +82,8 @@ class RegistryReplica:
 
     Attributes:
         url: the registry URL for messages, such as `rpcfw://10.0.0.5:7400`.
-        is_up: whether a session is open.
-        problem: the reason why no session is open. Empty during a session and before the first failed attempt.
+        is_connected: whether a session is open.
+        connect_error: why the last session has ended or failed to open. It is empty at first, and during a session.
         confirmed: the version of the desired state that the registry has confirmed, or `_UNCONFIRMED`.
         refused: the registrations and names that the registry rejected.
         refused_since: the loop time from which each of those has been rejected in the current session.
@@ -102,13 +102,13 @@ class RegistryReplica:
         self.url = url_of(address)
         self.client = client
         self.stub = client.stub(NameService)
-        self.is_up = False
-        self.problem = ""
+        self.is_connected = False
+        self.connect_error = ""
         self.confirmed = _UNCONFIRMED
         self.refused: dict[EntryId, Refusal] = {}
         self.refused_since: dict[EntryId, float] = {}
         self.lease_s = LEASE_S
-        self._faults: dict[str, str] = {}
+        self._task_errors: dict[str, str] = {}
         """Error messages by task: the service name for a watch, or `_LEASE_TASK`."""
         self._unavailable_tasks: set[str] = set()
         """The tasks that failed because the registry is unavailable."""
@@ -125,17 +125,16 @@ class RegistryReplica:
         self._watches: dict[str, None] = {}  # in the order in which they started
 
     @property
-    def fault(self) -> str:
-        """The current error message if the registry is connected but requests to it are failing.
-
-        This is an empty string if there is no such error.
-        """
-        return next(iter(self._faults.values()), "")
+    def error(self) -> str:
+        """Why the registry cannot be reached, or else why a request to it has failed, or else an empty string."""
+        return self.connect_error or next(iter(self._task_errors.values()), "")
 
     @property
     def is_unavailable(self) -> bool:
         """Whether this registry is unreachable or has lost contact with the other members of its cluster."""
-        return bool(self.problem) or (bool(self._faults) and self._faults.keys() == self._unavailable_tasks)
+        if self.connect_error:
+            return True
+        return bool(self._task_errors) and self._task_errors.keys() == self._unavailable_tasks
 
     def describe(self, error: RpcError) -> str:
         """Return a user-facing message for a failed call to this registry."""
@@ -160,14 +159,14 @@ class RegistryReplica:
     def watch(self, service: str) -> None:
         """Subscribe to this registry's updates to the list of servers for a service."""
         self._watches[service] = None
-        if self.is_up:
+        if self.is_connected:
             self._start_watch(service)
 
     def unwatch(self, service: str) -> None:
         """Stop watching a service."""
         self._watches.pop(service, None)
         self._tasks.stop(("watch", service))
-        self._faults.pop(service, None)
+        self._task_errors.pop(service, None)
         self._unavailable_tasks.discard(service)
 
     async def close(self) -> None:
@@ -195,7 +194,7 @@ class RegistryReplica:
                 # While the client waits to reconnect, it fails calls without trying to connect. Those errors have the
                 # origin CONNECTION and a `retry_after_s`. For them, keep the reason from the last real attempt.
                 was_tried = error.origin is not Origin.CONNECTION or not retry_after_s
-                reason = self.describe(error) if was_tried or not self.problem else self.problem
+                reason = self.describe(error) if was_tried or not self.connect_error else self.connect_error
             except Exception as error:  # this also ends the session
                 reason = self._unexpected.record(error)
             self._session_ended(reason)
@@ -208,7 +207,8 @@ class RegistryReplica:
             self._registry_run_id = terms.run
             self._observer.registry_restarted(self)
         self.lease_s = _plausible(terms.lease_s, at_least_s=_MIN_LEASE_S, default_s=LEASE_S)
-        self.is_up, self.problem = True, ""
+        self.is_connected = True
+        self.connect_error = ""
         self._start("lease", self._keep_registered, f"rpcfw registrations at {self.address}", _LEASE_TASK)
         for service in self._watches:
             self._start_watch(service)
@@ -216,11 +216,11 @@ class RegistryReplica:
 
     def _session_ended(self, reason: str) -> None:
         self._stop_tasks()
-        self.is_up = False
-        self.problem = reason
+        self.is_connected = False
+        self.connect_error = reason
         self.confirmed = _UNCONFIRMED
         self.refused_since.clear()
-        self._faults.clear()
+        self._task_errors.clear()
         self._unavailable_tasks.clear()
         self._observer.status_changed(self)
 
@@ -229,31 +229,33 @@ class RegistryReplica:
         for service in self._watches:
             self._tasks.stop(("watch", service))
 
-    def _start(self, key: Hashable, work: Callable[[], Awaitable[None]], name: str, what: str) -> None:
-        self._tasks.start(key, work, name, functools.partial(self._set_fault, what), contextvars.Context())
+    def _start(self, key: Hashable, work: Callable[[], Awaitable[None]], name: str, task: str) -> None:
+        self._tasks.start(
+            key, work, name, functools.partial(self._set_task_error, task), contextvars.Context()
+        )
 
-    async def _run_step(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
+    async def _run_step(self, task: str, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
         """Run one step of a background task. If the step fails, record the error and return False."""
         try:
             await work()
         except RpcError as error:
-            self._set_fault(what, self.describe(error), is_unavailable=error.code is Code.UNAVAILABLE)
+            self._set_task_error(task, self.describe(error), is_unavailable=error.code is Code.UNAVAILABLE)
         except Exception as error:  # a failed renewal must not block the registration that follows it
-            self._set_fault(what, self._unexpected.record(error))
+            self._set_task_error(task, self._unexpected.record(error))
         else:
             return True
         return False
 
-    def _set_fault(self, what: str, fault: str, *, is_unavailable: bool = False) -> None:
+    def _set_task_error(self, task: str, error: str, *, is_unavailable: bool = False) -> None:
         if is_unavailable:
-            self._unavailable_tasks.add(what)
+            self._unavailable_tasks.add(task)
         else:
-            self._unavailable_tasks.discard(what)
-        if self._faults.get(what, "") != fault:
-            if fault:
-                self._faults[what] = fault
+            self._unavailable_tasks.discard(task)
+        if self._task_errors.get(task, "") != error:
+            if error:
+                self._task_errors[task] = error
             else:
-                self._faults.pop(what, None)
+                self._task_errors.pop(task, None)
             self._observer.status_changed(self)
 
     # ------------------------------------------------------------------------------------------------ the lease
@@ -337,17 +339,18 @@ class RegistryReplica:
             self._refusals[shard] = granted.refused
         for refusal in granted.refused:
             # ABORTED means that the name was rebound or unbound. Report it unless this process has released it.
-            if refusal.is_name and refusal.code == Code.ABORTED and (True, refusal.what) in shard.held:
+            is_held = EntryId.refused_by(refusal) in shard.held
+            if refusal.is_name and refusal.code == Code.ABORTED and is_held:
                 self._observer.name_lost(refusal)
 
     def _report_refusals(self) -> None:
         refusals = [refusal for refusals in self._refusals.values() for refusal in refusals]
-        self.refused = {(refusal.is_name, refusal.what): refusal for refusal in refusals}
+        self.refused = {EntryId.refused_by(refusal): refusal for refusal in refusals}
         now = asyncio.get_running_loop().time()
-        self.refused_since = {what: self.refused_since.get(what, now) for what in self.refused}
-        # A name conflict is an error for the caller of `bind`. Only a full registry counts as a fault.
+        self.refused_since = {entry_id: self.refused_since.get(entry_id, now) for entry_id in self.refused}
+        # A name conflict is an error for the caller of `bind`. Only a full registry counts as an error of the registry.
         full = [refusal.message for refusal in refusals if refusal.code == Code.RESOURCE_EXHAUSTED]
-        self._set_fault(_LEASE_TASK, f"the registry {self.url}: {full[0]}" if full else "")
+        self._set_task_error(_LEASE_TASK, f"the registry {self.url}: {full[0]}" if full else "")
         self._observer.status_changed(self)
 
     # ------------------------------------------------------------------------------------------------ watches
@@ -365,7 +368,7 @@ class RegistryReplica:
             async with contextlib.aclosing(stream) as snapshots:  # type: ignore[type-var]
                 async for snapshot in snapshots:
                     backoff.reset()
-                    self._set_fault(service, "")
+                    self._set_task_error(service, "")
                     now = asyncio.get_running_loop().time()
                     entries = reader.read(snapshot, now)
                     settled_at = now + _plausible(snapshot.settling_s, at_least_s=0.0, default_s=0.0)
@@ -376,7 +379,9 @@ class RegistryReplica:
             try:
                 await read()
             except RpcError as error:
-                self._set_fault(service, self.describe(error), is_unavailable=error.code is Code.UNAVAILABLE)
+                self._set_task_error(
+                    service, self.describe(error), is_unavailable=error.code is Code.UNAVAILABLE
+                )
             await asyncio.sleep(backoff.next_s())
 
 

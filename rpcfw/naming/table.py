@@ -18,7 +18,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 
 from rpcfw.errors import Code, RpcError
-from rpcfw.naming.interface import TAKEN_ADVICE, Claim, Listed, Refusal
+from rpcfw.naming.interface import Claim, Listed, Refusal
 from rpcfw.naming.limits import RegistryLimits, check_room
 from rpcfw.registry import Registration
 
@@ -360,7 +360,7 @@ class LeaseTable:
             return None
         binding = self._names.get(name)
         if binding is not None and binding.lease is not lease and not claim.replace:
-            message = f"{name!r} is already bound to {_shown(binding.registration)}{TAKEN_ADVICE}"
+            message = f"{name!r} is already bound to {_shown(binding.registration)}; use rebind or choose another name"
             return Refusal(name, True, Code.ALREADY_EXISTS, message)
         share = self._bounds.share(self._bounds.max_names)
         if binding is None and len(self._names) >= self._bounds.max_names:

@@ -6,42 +6,51 @@ server may have taken the name unnoticed, so the process must not take it back b
 
 from __future__ import annotations
 
-import math
-
 
 class Tenure:
-    """The time for which each registry has certainly kept a name for this process. Times are on the loop's clock."""
+    """The time for which each registry has certainly kept a name for this process. Times are on the loop's clock.
 
-    __slots__ = ("_has_lapsed", "_new_until", "_renewed_until")
+    Attributes:
+        has_begun: Whether the binding has been entered.
+    """
+
+    __slots__ = ("_has_lapsed", "_new_until", "_renewed_until", "has_begun")
 
     def __init__(self) -> None:
-        self._new_until = math.inf  # until then, the binding counts as kept without any renewal
-        # Registering again does not count as a renewal, because another server may have held the name in between.
+        self.has_begun = False
+        self._new_until = 0.0  # set by `begin`
+        # By registry. Registering again is no renewal, because another server may have held the name in between.
         self._renewed_until: dict[str, float] = {}
-        self._has_lapsed = False
-
-    @property
-    def has_begun(self) -> bool:
-        """Whether the binding has been entered."""
-        return self._new_until != math.inf
+        self._has_lapsed = False  # whether there was a time at which no registry certainly kept the name
 
     def begin(self, now: float, lease_s: float) -> None:
         """Record that a registry has accepted the name."""
+        self.has_begun = True
         # Within half a lease, no lease can expire. After that, a previous holder in contact has been told.
         self._new_until = now + lease_s / 2
 
     def record_renewal(self, registry: str, sent_at: float, lease_s: float) -> None:
         """Record a renewal that a registry has granted."""
-        self._has_lapsed = not self._is_unbroken(sent_at)
+        if not self._is_unbroken(sent_at):
+            self._has_lapsed = True
         self._renewed_until[registry] = sent_at + lease_s
 
     def is_kept_by(self, registry: str, now: float) -> bool:
         """Return whether the lease in a registry cannot have expired yet."""
-        return now < self._renewed_until.get(registry, self._new_until)
+        if registry in self._renewed_until:
+            return now < self._renewed_until[registry]
+        return self._is_new(now)
 
     def may_replace(self, registry: str, now: float) -> bool:
         """Return whether a `rebind` still has to take effect in a registry, which may have been unreachable so far."""
         return registry not in self._renewed_until and self._is_unbroken(now)
 
+    def _is_new(self, now: float) -> bool:
+        """Return whether the binding is so recent that it counts as kept without any renewal."""
+        return not self.has_begun or now < self._new_until
+
     def _is_unbroken(self, now: float) -> bool:
-        return not self._has_lapsed and now < max([self._new_until, *self._renewed_until.values()])
+        """Return whether some registry has certainly kept the name at all times until now."""
+        if self._has_lapsed:
+            return False
+        return self._is_new(now) or any(now < until for until in self._renewed_until.values())
