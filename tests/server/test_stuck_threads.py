@@ -88,10 +88,13 @@ async def test_a_waiting_call_that_its_caller_cancels_is_not_reported(caplog):
     assert not about_threads(caplog)
 
 
-@contextlib.contextmanager
 def running(wait, grace_s):
+    return started([sys.executable, "-c", PROGRAM.format(wait=wait, grace_s=grace_s)])
+
+
+@contextlib.contextmanager
+def started(command):
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    command = [sys.executable, "-c", PROGRAM.format(wait=wait, grace_s=grace_s)]
     with subprocess.Popen(command, cwd=ROOT, text=True, **pipes) as process:
         watchdog = threading.Timer(TIMEOUT_S, process.kill)
         watchdog.start()
@@ -116,3 +119,45 @@ def test_a_method_that_checks_for_a_shutdown_lets_the_process_exit():
         output, log = process.communicate()
     assert (output, process.returncode) == ("finished\n", 0)
     assert not log
+
+
+WAITING_PROGRAM = """
+import sys, threading
+from collections.abc import Iterator
+import rpcfw, rpcfw.blocking
+
+def open_session():
+    yield
+
+@rpcfw.service("Jobs")
+class Jobs:
+    @rpcfw.in_thread
+    def subscribe(self) -> Iterator[str]:
+        yield "started"
+        entered.set()
+        yield sys.stdin.readline()
+
+    @rpcfw.method(oneway=True)
+    def take(self, session: None = rpcfw.Depends(open_session)) -> None:
+        entered.set()
+        sys.stdin.readline()
+
+entered = threading.Event()
+with rpcfw.blocking.serve(Jobs(), grace_s=0.1) as server:
+    with rpcfw.blocking.connect(server.endpoint, timeout_s=None) as client:
+        if sys.argv[1] == "take":
+            client.stub(Jobs).take()
+        else:
+            items = client.stub(Jobs).subscribe()
+            next(items)
+        entered.wait()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["subscribe", "take"])
+def test_a_generator_or_a_method_with_cleanup_that_delays_the_exit_is_named(method):
+    with started([sys.executable, "-c", WAITING_PROGRAM, method]) as process:
+        assert any(f"Jobs/{method} can keep the process from exiting" in line for line in process.stderr)
+        process.communicate("\n")
+    assert process.returncode == 0
