@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.fast_path import FastPath, call_at_node
-from rpcfw._client.cluster.handover import moved
+from rpcfw._client.cluster.handover import ListsOneServer, moved
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.peer import Peer
@@ -347,6 +347,10 @@ class Cluster(RetryableHandler):
                 node.paused(now)
         for peer in list(self._peers.values()):
             peer.check(now, late_s)
+        if isinstance(self._source, ListsOneServer):
+            self._check_leaving_peers(now, late_s)
+
+    def _check_leaving_peers(self, now: float, late_s: float) -> None:
         for peer in list(self._leaving.values()):
             if peer.is_frozen_while_leaving(now, late_s):
                 for pool in self._pools.values():

@@ -23,6 +23,14 @@ from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw.limiter import RetryBudget
 
 
+class ListsOneServer:
+    """The base class of a registry that replaces its only server, as for a name.
+
+    A frozen server has no other node to hand its calls to until it is no longer listed. The client therefore keeps
+    watching it after that. With other registries, a server that is no longer listed is left to finish its calls.
+    """
+
+
 class Handover:
     """Fails over the pending calls of one service from unresponsive nodes to other nodes.
 

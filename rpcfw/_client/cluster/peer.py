@@ -229,10 +229,13 @@ class Peer:
 
     def is_frozen_while_leaving(self, now: float, late_s: float) -> bool:
         """Like `check`, but for a peer that is leaving. Return whether its remaining calls wait on a silent server."""
-        # A server that has announced its shutdown is left to finish its calls.
         if not self._was_up_when_unlisted or not isinstance(self.channel, Channel):
             return False
-        return self._probe_connections(self.channel.open_connections, now, late_s)
+        connections = self.channel.open_connections
+        # A server that has announced its shutdown is left to finish its calls.
+        if any(connection.is_sent_away for connection in connections):
+            return False
+        return self._probe_connections(connections, now, late_s)
 
     def _probe(self, now: float, late_s: float) -> bool:
         return isinstance(self.channel, Channel) and self._probe_connections(
