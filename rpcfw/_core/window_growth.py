@@ -15,7 +15,7 @@ from rpcfw._core.budget import Budget, StreamMemory
 MIN_ROUND_TRIP_S = 0.005
 """With a shorter round trip, windows keep their size."""
 MIN_READ_BYTES = 128 * 1024
-"""Half of the default window. A stream needs no `WindowGrowth` until it has read this much, so short ones save it."""
+"""Half of the default window. A stream only creates its `WindowGrowth` after reading this much."""
 _MAX_STREAM_BYTES = 8 * 1024 * 1024
 _MAX_CONNECTION_BYTES = 32 * 1024 * 1024
 """The total growth of a connection's windows."""
@@ -109,7 +109,8 @@ class _WindowEstimator:
         now = asyncio.get_running_loop().time()
         period_s = now - self._began_at
         period_bytes = read_bytes - self._began_bytes
-        # A busy process overestimates the round trip, which cannot exceed the time in which two windows were read.
+        # A busy process overestimates the round trip. Reading two windows requires new credit to reach the sender,
+        # which takes at least one round trip, so the duration of two periods is an upper bound.
         self._max_round_trip_s = min(self._max_round_trip_s, self._last_period_s + period_s)
         round_trip_s = min(round_trip_s, self._max_round_trip_s)
         self._began_at = now

@@ -9,6 +9,5 @@ hiddenimports: list[str] = []
 if find_spec("aiosqlite"):
     hiddenimports += ["aiosqlite"]
 if find_spec("asyncmy"):
-    hiddenimports += collect_submodules(
-        "asyncmy", on_error="ignore"
-    )  # its compiled modules import the others
+    # Its compiled modules import the others.
+    hiddenimports += collect_submodules("asyncmy", on_error="ignore")

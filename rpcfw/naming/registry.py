@@ -251,7 +251,7 @@ class NamingRegistry:
         return answers
 
     def _query_stub(self, address: str) -> NameService:
-        """Return a stub for queries. A session gives up early and reconnects, but a query has only one attempt."""
+        """Return a stub for queries. It has its own client with longer timeouts, because a query is not retried."""
         if address not in self._query_clients:
             options = dataclasses.replace(
                 _OPTIONS,
@@ -259,7 +259,7 @@ class NamingRegistry:
                 handshake_timeout_s=self._timeout_s,
                 keepalive_timeout_s=max(_OPTIONS.keepalive_timeout_s, self._timeout_s),
             )
-            # A stalled registry's kernel accepts a TCP connection, but only the registry completes a TLS handshake.
+            # A stalled registry accepts the TCP connection but delays the TLS handshake, so allow the full timeout.
             tls = TlsTransport(connect_timeout_s=self._timeout_s)
             transports = self._transports or {**default_transports(), "tls": tls}
             self._query_clients[address] = self._new_client(address, options, transports)
@@ -440,7 +440,7 @@ class NamingRegistry:
         return next((replica.error for replica in available if replica.error), "")
 
     def _end_taken_bindings(self, replica: RegistryReplica) -> None:
-        """End the bindings whose names a registry has given to other servers while it had no lease for them."""
+        """End each binding whose name a registry gave to another server after this process's lease there had ended."""
         for entry_id in replica.refused_since:
             refusal = replica.refused[entry_id]
             entry = self._desired.published(entry_id)
@@ -449,7 +449,8 @@ class NamingRegistry:
                 continue
             if refusal.code == Code.ALREADY_EXISTS and self._must_yield(entry, replica):
                 message = (
-                    f"this server lost its name while {replica.url} had no lease for it: {refusal.message}"
+                    f"this server lost its name while {replica.url} had no lease for it; "
+                    f"the registry answers: {refusal.message}"
                 )
                 self.name_lost(dataclasses.replace(refusal, message=message))
 
@@ -463,8 +464,8 @@ class NamingRegistry:
         ]
         if not keeping:
             return True
-        # Independent registries disagree. If the rival is running, it sees the same conflict, and only one must yield.
-        # So the server that has the registry with the lowest address waits longer.
+        # Independent registries disagree. A running rival sees the same conflict, and only one of the two must yield.
+        # To break the tie, the server whose binding is kept by the registry with the lowest address waits longer.
         has_lowest_address = min(keeping) < refusing.address
         leases = 2 * _RIVAL_LEASES if has_lowest_address else _RIVAL_LEASES
         return now - refusing.refused_since[entry.id] > leases * refusing.lease_s

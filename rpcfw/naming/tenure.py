@@ -19,14 +19,16 @@ class Tenure:
     def __init__(self) -> None:
         self.has_begun = False
         self._new_until = 0.0  # set by `begin`
-        # By registry. Registering again is no renewal, because another server may have held the name in between.
+        # Maps each registry to the earliest time at which its lease can expire. Only renewals extend that time.
+        # Registering again does not, because another server may have held the name in between.
         self._renewed_until: dict[str, float] = {}
         self._has_lapsed = False  # whether there was a time at which no registry certainly kept the name
 
     def begin(self, now: float, lease_s: float) -> None:
         """Record that a registry has accepted the name."""
         self.has_begun = True
-        # Within half a lease, no lease can expire. After that, a previous holder in contact has been told.
+        # The name counts as kept for half a lease without a renewal. The new lease cannot expire that soon, and by
+        # then, a previous holder that can reach the registry has learned of the `rebind` from its own renewal.
         self._new_until = now + lease_s / 2
 
     def record_renewal(self, registry: str, sent_at: float, lease_s: float) -> None:
@@ -42,7 +44,7 @@ class Tenure:
         return self._is_new(now)
 
     def may_replace(self, registry: str, now: float) -> bool:
-        """Return whether a `rebind` still has to take effect in a registry, which may have been unreachable so far."""
+        """Return whether a `rebind` may still use force: the registry has never renewed it, and it has not lapsed."""
         return registry not in self._renewed_until and self._is_unbroken(now)
 
     def _is_new(self, now: float) -> bool:
