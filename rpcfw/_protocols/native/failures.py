@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgpack
 import msgspec
 
+import rpcfw._protocols.dispatcher  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.codec import MessageError
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._protocols.dispatcher.outcomes import caller_error, unreadable_exception, unsendable

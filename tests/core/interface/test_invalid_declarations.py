@@ -121,7 +121,8 @@ MISTAKES = {
             async def fetch(self, order: "NewOrder") -> None: ...
         """,
         "Shop.fetch, parameter 'order': the annotation `NewOrder` refers to 'NewOrder', which is not "
-        "defined in declared_0; define or import the name in that module before the service is declared",
+        "defined in declared_0; define or import the name in that module before the service is declared; "
+        "the module's source is missing, so rpcfw cannot find imports under `if TYPE_CHECKING:`",
     ),
     "a field whose annotation names what is not defined": (
         """
@@ -133,7 +134,8 @@ MISTAKES = {
             async def fetch(self, basket: Basket) -> None: ...
         """,
         "Shop.fetch, parameter 'basket': Basket.lines: the annotation `list[Line]` refers to 'Line', which "
-        "is not defined in declared_0; define or import the name in that module before the service is declared",
+        "is not defined in declared_0; define or import the name in that module before the service is declared; "
+        "the module's source is missing, so rpcfw cannot find imports under `if TYPE_CHECKING:`",
     ),
     "an annotation that is no expression": (
         """
