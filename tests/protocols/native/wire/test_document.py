@@ -10,15 +10,17 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgpack
 import pytest
 
 from rpcfw._core.limits import MAX_SIZE, MIN_FRAME_BYTES, ConnectionLimits
 from rpcfw._protocols.native.references import Action
 from rpcfw._protocols.native.wire import frames
 from rpcfw._protocols.native.wire.frames import FRAME_NAMES
+from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw._server.references.objects import REFERENCE_KEY
 from rpcfw._server.references.table import _TOKEN
-from rpcfw.errors import Code
+from rpcfw.errors import Code, ProtocolError
 from tests.core.codec import samples
 from tests.core.codec.samples import EXACT
 from tests.protocols.native.wire.recordings import FLAGS, FOLDER
@@ -114,14 +116,16 @@ def test_the_example_tokens_and_the_reference_key_are_valid() -> None:
     assert f"`{REFERENCE_KEY}` metadata entry" in PAGE.read_text("utf-8")
 
 
-def test_every_setting_is_listed_with_its_default() -> None:
-    rows = table("| entry | type | default in rpcfw | limit |")
-    listed = {row[0].strip("`"): row[2] for row in rows}
-    settings = {
-        field.name: f"{getattr(ConnectionLimits(), field.name):,}"
-        for field in dataclasses.fields(ConnectionLimits)
-    }
-    assert listed == {"version": str(frames.VERSION), **settings, "services": "", "compression": "absent"}
+def test_the_handshake_requires_exactly_the_entries_listed_as_required() -> None:
+    rows = table("| entry | type | required | meaning |")
+    required = {row[0].strip("`") for row in rows if row[2] == "yes"}
+    entries = {"version": frames.VERSION, **dataclasses.asdict(ConnectionLimits())}
+    assert required == set(entries)
+    Hello.unpack(msgpack.packb(entries))
+    for missing in required:
+        others = {name: value for name, value in entries.items() if name != missing}
+        with pytest.raises(ProtocolError, match=missing):
+            Hello.unpack(msgpack.packb(others))
     assert f"at least {MIN_FRAME_BYTES:,}" in rows[1][1]
     assert MAX_SIZE == (1 << 31) - 1
 
