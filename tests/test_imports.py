@@ -241,6 +241,29 @@ assert "Tracing" in dir(rpcfw.telemetry)
 """)
 
 
+@pytest.mark.slow
+def test_a_call_through_a_registry_loads_no_optional_part():
+    run("""
+import asyncio, sys
+import rpcfw
+from rpcfw.registry import MemoryRegistry
+
+@rpcfw.service("tests.Greeter")
+class Greeter:
+    async def hello(self) -> None: ...
+
+async def main():
+    registry = MemoryRegistry()
+    async with rpcfw.serve(Greeter()) as server, rpcfw.register(server, registry), rpcfw.connect(registry) as client:
+        await client.stub(Greeter).hello()
+
+asyncio.run(main())
+optional = {"http", "grpc", "mcp", "transactions", "raft", "auth", "telemetry", "_cli"}
+loaded = [name for name in sys.modules if name.startswith("rpcfw.") and optional & {*name.split(".")}]
+assert not loaded, loaded
+""")
+
+
 def test_the_pyinstaller_hook_collects_the_modules_that_are_imported_by_name(monkeypatch):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     module, function = project["entry-points"]["pyinstaller40"]["hook-dirs"].split(":")
