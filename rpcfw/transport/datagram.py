@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport.failure import connecting, unlistenable
 from rpcfw.transport.forks import close_on_fork
@@ -51,12 +52,8 @@ class DatagramTransport:
         Raises:
             RpcError: UNAVAILABLE if the host name cannot be resolved.
         """
-        loop = asyncio.get_running_loop()
         async with connecting(endpoint, self._connect_timeout_s):
-            transport, _ = await loop.create_datagram_endpoint(
-                receiver, remote_addr=(endpoint.host, endpoint.port)
-            )
-        _configure(transport.get_extra_info("socket"), loop)
+            transport = await _open(receiver, remote_addr=(endpoint.host, endpoint.port))
         return DatagramLink(endpoint, transport)
 
     async def listen(self, endpoint: Endpoint, receiver: DatagramReceiverFactory) -> DatagramListener:
@@ -65,15 +62,13 @@ class DatagramTransport:
         Raises:
             OSError: If the address cannot be bound.
         """
-        loop = asyncio.get_running_loop()
         try:
-            transport, _ = await loop.create_datagram_endpoint(
+            transport = await _open(
                 receiver, local_addr=(endpoint.host, endpoint.port), reuse_port=self._reuse_port
             )
         except (OSError, UnicodeError) as error:
             wrapped = error.__cause__  # uvloop wraps the system's error in one without an errno
             raise unlistenable(endpoint, wrapped if isinstance(wrapped, OSError) else error) from error
-        _configure(transport.get_extra_info("socket"), loop)
         port = transport.get_extra_info("sockname")[1]
         return DatagramListener(dataclasses.replace(endpoint, port=port), transport)
 
@@ -133,6 +128,28 @@ class DatagramListener(_Socket):
         """
         _check_size(data, self.endpoint)
         self._transport.sendto(data, address)
+
+
+async def _open(receiver: DatagramReceiverFactory, **options: Any) -> asyncio.DatagramTransport:
+    """Open and configure a UDP socket with the options of `loop.create_datagram_endpoint`."""
+    loop = asyncio.get_running_loop()
+    # uvloop leaks the socket if `create_datagram_endpoint` is cancelled, so let it finish, and close the socket then.
+    opening = loop.create_task(loop.create_datagram_endpoint(receiver, **options))
+    try:
+        transport, _ = await shielded(opening)
+    except asyncio.CancelledError:
+        opening.add_done_callback(_close_abandoned)
+        raise
+    _configure(transport.get_extra_info("socket"), loop)
+    return transport
+
+
+def _close_abandoned(
+    opening: asyncio.Task[tuple[asyncio.DatagramTransport, asyncio.DatagramProtocol]],
+) -> None:
+    if not opening.cancelled() and opening.exception() is None:
+        transport, _ = opening.result()
+        transport.close()
 
 
 def _configure(sock: socket.socket | None, loop: asyncio.AbstractEventLoop) -> None:

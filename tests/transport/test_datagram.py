@@ -130,3 +130,18 @@ async def test_an_invalid_host_name_is_reported() -> None:
         await DatagramTransport().connect(impossible, Mailbox)
     with pytest.raises(OSError, match=said):
         await DatagramTransport().listen(impossible, Mailbox)
+
+
+@pytest.mark.parametrize("operation", ["connect", "listen"])
+async def test_a_cancelled_opening_closes_its_socket(operation: str) -> None:
+    mailbox = Mailbox()
+
+    def cancel_while_opening() -> Mailbox:
+        opening.cancel()
+        return mailbox
+
+    endpoint = Endpoint.parse(ANY_PORT if operation == "listen" else "udp://127.0.0.1:9")
+    opening = asyncio.create_task(getattr(DatagramTransport(), operation)(endpoint, cancel_while_opening))
+    await asyncio.wait_for(mailbox.lost.wait(), 20)
+    await asyncio.wait([opening])
+    assert opening.cancelled()
