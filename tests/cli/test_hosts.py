@@ -216,3 +216,19 @@ def test_workers_of_an_installed_rpcfw_find_their_own_import_path(start: Start) 
     assert b"PYTHONPATH=/of/the/user" in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     running.signal(signal.SIGTERM)
     assert running.code() == 0
+
+
+def test_output_from_late_in_the_exit_is_written():
+    # Python clears the globals of modules in the reverse order of their imports, so `logging` outlasts rpcfw.
+    code = """
+import logging, sys
+from rpcfw._core.runtime import write_errors
+
+class Pool:
+    def __del__(self):
+        print("closed")
+
+logging.pool, logging.module = Pool(), write_errors
+write_errors.ignore_write_errors(sys.stdout)
+"""
+    assert subprocess.check_output([sys.executable, "-u", "-c", code], timeout=TIMEOUT_S) == b"closed\n"

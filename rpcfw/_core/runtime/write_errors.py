@@ -18,9 +18,12 @@ def ignore_write_errors(stream: TextIO | None) -> None:
     if file is None:
         return
 
+    # Look this up now, because Python can clear this module's globals before a program's last output at exit.
+    write_to_file = io.FileIO.write
+
     def write(data: bytes) -> int:
         try:
-            return io.FileIO.write(file, data)
+            return write_to_file(file, data)
         except OSError:
             return len(data)
 
