@@ -26,6 +26,22 @@ async def test_a_closed_client_leaves_no_timer(open_for_s):
     assert await wakeups_within(60) == 0
 
 
+@pytest.mark.parametrize("iterations", range(1, 8))
+@virtual_time
+async def test_a_client_finishes_closing_if_the_task_that_closes_it_is_cancelled(iterations):
+    async with Fleet() as fleet:
+        await fleet.open("a", "b")
+        client = fleet.connect()
+        await client.stub(Desk).who()
+        closing = asyncio.ensure_future(client.close())
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        assert closing.cancel()
+        await asyncio.sleep(1)
+        assert closing.cancelled()
+        assert [server.connections for server in fleet.servers.values()] == [0, 0]
+
+
 @virtual_time
 async def test_closing_the_client_fails_a_broadcast_that_waits_for_its_nodes():
     transports = {"mem": SlowTransport()}
