@@ -167,6 +167,16 @@ def test_call_shows_no_model_for_a_misspelled_parameter():
         read_arguments(add.schema, add.definitions, ["copis=1"])
 
 
+def test_call_suggests_a_similar_parameter_even_if_a_model_has_a_field_of_that_name():
+    @rpcfw.service("tests.Loans")
+    class Loans:
+        async def lend(self, book: Book, ids: list[int]) -> None: ...
+
+    lend = rpcfw.spec_of(Loans).methods["lend"]
+    with pytest.raises(ValueProblem, match=r"write a model as JSON.*; did you mean ids\?"):
+        read_arguments(lend.schema, lend.definitions, ["id=1"])
+
+
 async def test_run_shows_a_factory_for_a_class_with_arguments():
     with pytest.raises(CommandError, match=r"def create\(\): return Branch\(\.\.\.\).*app\.py:create"):
         await opened(Branch).__aenter__()

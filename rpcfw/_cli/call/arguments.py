@@ -169,8 +169,9 @@ def _parameter_named(
             else f"; stream items are read from stdin, or from a file with {name}=@FILE"
         )
         models = [each for each in parameters.values() if reader.is_part_of(name, each)]
-        hint = _as_model(models[0], reader) if models else suggestion(name, parameters)
-        raise ValueProblem(f"unknown parameter {name!r}{streamed}; method signature: {signature}{hint}")
+        as_model = _as_model(models[0], reader) if models else ""
+        hints = as_model + suggestion(name, parameters)
+        raise ValueProblem(f"unknown parameter {name!r}{streamed}; method signature: {signature}{hints}")
     return parameters[name]
 
 
