@@ -29,8 +29,15 @@ _QUICK = {
     "testing.md",
 }
 """The pages that `make test` runs. The others start many processes or simulate for long, and are slow tests."""
-_INTEGRATION = {"dubbo.md", "events.md", "observability.md", "web-frameworks.md", "without-asyncio.md"}
-"""The pages that run curl, gunicorn, Node, Redis or ZooKeeper."""
+_INTEGRATION = {
+    "dubbo.md",
+    "events.md",
+    "observability.md",
+    "threads-and-processes.md",
+    "web-frameworks.md",
+    "without-asyncio.md",
+}
+"""The pages that run curl, Django, gunicorn, Node, Redis or ZooKeeper."""
 
 
 def marks_of(page: Path) -> list[pytest.MarkDecorator]:
