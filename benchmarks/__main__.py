@@ -29,7 +29,6 @@ from benchmarks.runner import Runner
 from benchmarks.subject import WARM_UP, Workload
 
 _QUICK_S = 0.3
-_PAGE = ROOT / "docs/internals/benchmarks.md"
 
 
 def _arguments() -> argparse.Namespace:
@@ -164,9 +163,9 @@ def _publish(results: Results, arguments: argparse.Namespace) -> bool:
         print(f"error: nothing was published, because {reason}", file=sys.stderr)
         return False
     if arguments.scripts:
-        page.write_script_tables(results, _PAGE)
+        page.write_script_tables(results, page.MANUAL)
     else:
-        page.write(arguments.json, _PAGE)
+        page.write(arguments.json, page.MANUAL)
         figures.draw(results, ROOT / "docs/images")
     return True
 

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import argparse
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from statistics import median
 
-from benchmarks.distance.results import published_call
+from benchmarks.distance import results as distance
 from benchmarks.plan import PUBLISHED_ROUNDS
 from benchmarks.processes import ROOT
 from benchmarks.report import comparison, heading, series_tables, whole
@@ -20,16 +20,20 @@ from benchmarks.subject import Workload
 from benchmarks.tables import Table, measured_on, number, rate, times
 
 README = ROOT / "README.md"
+MANUAL = ROOT / "docs/internals/benchmarks.md"
+RESULTS = ROOT / "benchmarks/results/latest.json"
+DISTANCE = ROOT / "benchmarks/results/distance.json"
 _MARKED = re.compile(r"<!-- ([\w -]+) -->\n.*?<!-- end of \1 -->", re.DOTALL)
 _WELL_KNOWN = ("grpc.aio", "FastAPI", "Pyro5")
-_MANUAL = "docs/internals/benchmarks.md"
+_MANUAL_LINK = "docs/internals/benchmarks.md"
 _DISTANT_RTT_MS = 100
 _PROTOCOLS = "![Each protocol beside the fastest other library](../images/benchmark-protocols.svg)"
 HANDLERS = {
-    "rpcfw, handlers that wait": "rpcfw, handler suspends",
-    "rpcfw, built": "rpcfw, handler builds its result",
+    "rpcfw, built": "the handler builds its result",
+    "rpcfw, handlers that wait": "the handler suspends",
 }
-"""The summary's label for each subject whose handler does more than return a stored object."""
+"""The subjects whose handler does more than return a stored object, and the summary's words for each."""
+_TRACED = {"rpcfw, tracing 1% of calls": "1% of the calls are traced"}
 BLOCKING_CLIENTS = ("rpcfw, blocking stub", "rpcfw, blocking stub on uvloop", "Pyro5", "thriftpy2")
 STARTED_SERVERS = (
     "rpcfw, rpcfw.serve",
@@ -39,13 +43,13 @@ STARTED_SERVERS = (
 )
 
 
-def headline(results: Results, page: str) -> Table:
-    """Return the README's table. The distant call is read from the table of distance on the manual's `page`."""
+def headline(results: Results, distant: distance.Run) -> Table:
+    """Return the README's table."""
 
     def row(call: str, peer: str, ours: list[float], theirs: list[float]) -> list[str]:
         return [call, f"{rate(median(ours))} calls/s", peer, *comparison(ours, theirs)]
 
-    production_call = f"[Production call]({_MANUAL}#the-production-call)"
+    production_call = f"[Production call]({_MANUAL_LINK}#the-production-call)"
     rows = [
         row(production_call, peer, series.rates(RPCFW), series.rates(peer))
         for series in _production_series(results)
@@ -53,13 +57,14 @@ def headline(results: Results, page: str) -> Table:
     ]
     ours = results.cell(Workload.GET_ORDER, 64, RPCFW)
     grpc = results.cell(Workload.GET_ORDER, 64, "grpc.aio")
-    small_call = f"[Small call]({_MANUAL}#the-small-call) (best case)"
+    small_call = f"[Small call]({_MANUAL_LINK}#the-small-call) (best case)"
     rows.append(row(small_call, "grpc.aio", _rates(ours), _rates(grpc)))
 
-    distant = published_call(page, _DISTANT_RTT_MS)
-    distant_call = f"[Distant call]({_MANUAL}#distance) ({_DISTANT_RTT_MS} ms round trip)"
-    advantage = times(distant.grpcio_ms / distant.native_ms)
-    rows.append([distant_call, f"{number(distant.native_ms)} ms", "grpc.aio", advantage, ""])
+    distant_call = f"[Distant call]({_MANUAL_LINK}#distance) ({_DISTANT_RTT_MS} ms round trip)"
+    measured = distant.small_call(_DISTANT_RTT_MS)
+    native_ms = median(measured.rounds["native"])
+    advantage = 1 / measured.ratio("native")
+    rows.append([distant_call, f"{number(native_ms)} ms", "grpc.aio", times(advantage), ""])
 
     rounds = [len(series.rates(RPCFW)) for series in _production_series(results)]
     loopback = _measured_on(results, min([len(_rates(ours)), *rounds]))
@@ -71,13 +76,15 @@ def production(results: Results, series: Series) -> Table:
     """Return the manual's table of the production call, which has ratios in place of the other libraries' rates."""
     complete = series_tables([series])[PRODUCTION]
     rates = complete.header.index("Calls per second")
-    header, *rows = ([*row[:rates], *row[rates + 1 :]] for row in (complete.header, *complete.rows))
+    libraries = [row for row in complete.rows if row[0] not in _TRACED]
+    header, *rows = ([*row[:rates], *row[rates + 1 :]] for row in (complete.header, *libraries))
     ours = series.rates(RPCFW)
-    return Table(PRODUCTION, header, rows, _rate_caption(results, ours, len(ours)))
+    variants = {condition: series.rates(subject) for subject, condition in _TRACED.items()}
+    return Table(PRODUCTION, header, rows, _rate_caption(results, ours, variants, len(ours)))
 
 
 def summary(results: Results) -> Table:
-    """Return a table that compares rpcfw's small call with other handlers and other libraries."""
+    """Return a table that compares rpcfw's small call with other libraries."""
     ours = results.cell(Workload.GET_ORDER, 64, RPCFW)
     cells = _summary_cells(results)
     rows = []
@@ -85,29 +92,38 @@ def summary(results: Results) -> Table:
         alone = results.cell(Workload.GET_ORDER, 1, cell.subject)
         rows.append(
             [
-                HANDLERS.get(cell.subject, cell.subject),
+                cell.subject,
                 *_compared(None if cell is ours else ours, cell, lambda found: found.per_s),
                 "" if alone is None else f"{number(_figure(alone))} µs",
             ]
         )
+    variants = {
+        condition: _rates(results.cell(Workload.GET_ORDER, 64, subject))
+        for subject, condition in HANDLERS.items()
+    }
     columns = ["Library", "rpcfw is faster by", "Range", "Latency of a single call"]
-    return Table("summary", columns, rows, _rate_caption(results, _rates(ours), _rounds(cells)))
+    return Table("summary", columns, rows, _rate_caption(results, _rates(ours), variants, _rounds(cells)))
 
 
-def _rate_caption(results: Results, rates: list[float], rounds: int) -> str:
-    """Return a caption with rpcfw's rate, to which the ratios of a table refer."""
+def _rate_caption(
+    results: Results, rates: list[float], variants: Mapping[str, list[float]], rounds: int
+) -> str:
+    """Return a caption with rpcfw's rate, to which a table's ratios refer, and its rates under other conditions."""
     caption = _measured_on(results, rounds)
     if not rates:
         return caption
-    return f"rpcfw makes **{rate(median(rates))} calls per second**.\n\n{caption}"
+    text = f"rpcfw makes **{rate(median(rates))} calls per second**."
+    others = [f"{rate(median(found))} if {condition}" for condition, found in variants.items() if found]
+    if others:
+        text += f" It makes {', and '.join(others)}."
+    return f"{text}\n\n{caption}"
 
 
 def _summary_cells(results: Results) -> list[Cell]:
     """Return the small calls of rpcfw, the best-known libraries and the fastest other one, by descending rate."""
     fastest = max(results.peers(Workload.GET_ORDER, 64), key=_figure, default=None)
-    names = (RPCFW, *HANDLERS, *_WELL_KNOWN)
     cells = results.cells_of(Workload.GET_ORDER, 64)
-    shown = [cell for cell in cells if cell is fastest or cell.subject in names]
+    shown = [cell for cell in cells if cell is fastest or cell.subject in (RPCFW, *_WELL_KNOWN)]
     return sorted(shown, key=_figure, reverse=True)
 
 
@@ -229,9 +245,14 @@ def filled(page: str, results: Results) -> str:
     return _MARKED.sub(replacement, page)
 
 
-def with_headline(readme: str, results: Results, page: str) -> str:
+def with_headline(readme: str, results: Results, distant: distance.Run) -> str:
     """Return the project's README with the headline figures between its markers."""
-    return with_section(readme, "headline", body(headline(results, page)))
+    return with_section(readme, "headline", body(headline(results, distant)))
+
+
+def with_distance(page: str, distant: distance.Run) -> str:
+    """Return the manual's page with the summary of distance between its markers."""
+    return with_section(page, "distance: table", body(distant.summary()))
 
 
 def body(table: Table) -> str:
@@ -251,25 +272,27 @@ def with_section(page: str, name: str, text: str) -> str:
     return f"{before}{start}\n\n{text}\n\n{end}{after}"
 
 
-def all_figures(results: Results) -> str:
-    """Return a Markdown page with every table of a run."""
+def all_figures(results: Results, distant: distance.Run) -> str:
+    """Return a Markdown page with every table of a run, followed by the table of distance."""
     tables = whole(results, markdown=True, judged=False).partition("\n\n")[2].strip()
     return (
         "# Benchmark results\n\n"
-        "This file is generated from `latest.json`. The [manual](../../docs/internals/benchmarks.md) describes the\n"
-        "method, and [benchmarks/README.md](../README.md) has the details of each comparison.\n\n"
-        f"{heading(results)}\n\n{tables}\n"
+        "This file is generated from `latest.json` and `distance.json`. The\n"
+        "[manual](../../docs/internals/benchmarks.md) describes the method, and [benchmarks/README.md](../README.md)\n"
+        "has the details of each comparison.\n\n"
+        f"{heading(results)}\n\n{tables}\n\n{distant.table().markdown()}\n"
     )
 
 
 def write(file: Path, page: Path) -> None:
-    """Write the tables of a results file into a page, the project's README and the README file beside the results."""
+    """Write the tables of a results file and of distance into a page, the project's README and the full report."""
     results = load(file)
-    page.write_text(filled(page.read_text(encoding="utf-8"), results), encoding="utf-8")
+    distant = distance.load(DISTANCE)
+    text = filled(page.read_text(encoding="utf-8"), results)
+    page.write_text(with_distance(text, distant), encoding="utf-8")
     write_script_tables(results, page)
-    readme = with_headline(README.read_text(encoding="utf-8"), results, page.read_text(encoding="utf-8"))
-    README.write_text(readme, encoding="utf-8")
-    file.with_name("README.md").write_text(all_figures(results), encoding="utf-8")
+    README.write_text(with_headline(README.read_text(encoding="utf-8"), results, distant), encoding="utf-8")
+    file.with_name("README.md").write_text(all_figures(results, distant), encoding="utf-8")
 
 
 def main() -> None:

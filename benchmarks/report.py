@@ -54,11 +54,12 @@ _LEGEND = """\
 - A subject is a library in one configuration. A subject marked "no framework" uses sockets directly.
 - Figures are medians of the rounds.
 - Each round gives one ratio, and a table shows their median. It can differ from the quotient of two medians, because
-  the machine's speed varies between rounds. A range shows the lowest and the highest ratio.
+  the machine's speed varies between rounds. A range shows the lowest and the highest ratio, unless they read the same.
 - p50 is the median latency, and p99 is its 99th percentile. CPU time is per call or stream item.
 - "vs. baseline" divides the subject's figure by that of the baseline, which is named below the table. For `get order`
   and `echo` with one call in flight, that figure is the median latency. Otherwise, it is the rate or the memory.
 - "rpcfw's advantage" compares the same figure. It is above 1 if rpcfw with its defaults is better than the subject.
+  rpcfw's own configurations do not have it.
 - "spread" is the difference between the highest and the lowest ratio of the rounds, relative to their median."""
 
 
@@ -130,7 +131,7 @@ def _production(series: Series) -> Table:
             rate(median(series.rates(subject))),
             _microseconds([each.client_cpu_us for each in rounds]),
             _microseconds([each.server_cpu_us for each in rounds]),
-            *comparison([] if subject == RPCFW else series.rates(RPCFW), series.rates(subject)),
+            *comparison([] if subject.startswith(RPCFW) else series.rates(RPCFW), series.rates(subject)),
         ]
         for subject, rounds in series.rounds.items()
         if rounds
@@ -209,8 +210,8 @@ def _values(judge: Metric, cell: Cell) -> list[float]:
 
 
 def _better(results: Results, judge: Metric, ours: Cell | None, cell: Cell) -> str:
-    """The factor by which rpcfw is better."""
-    if ours is None or ours is cell:
+    """Return the factor by which rpcfw is better, unless the subject is a configuration of rpcfw."""
+    if ours is None or results.subjects[cell.subject].kind is Kind.OURS:
         return "-"
     return times(results.ratio(ours, cell) if judge.higher_is_better else results.ratio(cell, ours))
 

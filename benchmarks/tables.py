@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 from decimal import Decimal
+from statistics import median
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -49,8 +50,18 @@ def times(ratio: float | None) -> str:
 
 
 def ratio_range(ratios: Sequence[float]) -> str:
-    """Return the lowest and the highest ratio, such as ``0.92x to 1.05x``."""
-    return f"{times(min(ratios))} to {times(max(ratios))}"
+    """Return the lowest and the highest ratio, such as ``0.92x to 1.1x``, or nothing if both read the same."""
+    lowest = times(min(ratios))
+    highest = times(max(ratios))
+    return "" if lowest == highest else f"{lowest} to {highest}"
+
+
+def ratio_with_range(ratios: Sequence[float]) -> str:
+    """Return the median ratio with its range, if it has one, such as ``1.0x (0.92x to 1.1x)``."""
+    ratio = times(median(ratios))
+    if extremes := ratio_range(ratios):
+        return f"{ratio} ({extremes})"
+    return ratio
 
 
 def measured_on(rounds: int, hardware: str, version: str) -> str:

@@ -6,19 +6,21 @@ It creates its own network namespaces, so it needs Linux, root, /dev/net/tun, ns
 from __future__ import annotations
 
 import argparse
-import dataclasses
 import importlib.metadata
 import itertools
 import json
 import sys
 
-from benchmarks import machine
+from benchmarks import machine, page
 from benchmarks.distance.network import NetworkError, check_requirements, linked_hosts, running
-from benchmarks.distance.results import SUBJECTS, Row, table
+from benchmarks.distance.results import SUBJECTS, Row, Run
 from benchmarks.distance.workloads import selected
 from benchmarks.progress import Bar
 
 _SAMPLE_S = 2.5  # an estimate for the progress bar
+_RTT_MS = [1, 20, 100]
+_MBIT = 200
+_PUBLISHED_ROUNDS = 3
 
 
 def _measure(rtt_ms: float, options: argparse.Namespace, bar: Bar) -> list[Row]:
@@ -47,14 +49,17 @@ def _measure(rtt_ms: float, options: argparse.Namespace, bar: Bar) -> list[Row]:
 
 def _parse(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.distance", description=__doc__)
+    parser.add_argument("--rtt", nargs="+", type=float, default=_RTT_MS, help="round trips in milliseconds")
     parser.add_argument(
-        "--rtt", nargs="+", type=float, default=[1, 20, 100], help="round trips in milliseconds"
+        "--mbit", type=float, default=_MBIT, help="the bandwidth in each direction, in Mbit/s"
     )
-    parser.add_argument("--mbit", type=float, default=200, help="the bandwidth in each direction, in Mbit/s")
     parser.add_argument("--only", default="", help="measure only the workloads with this text in a label")
     parser.add_argument("--rounds", type=int, default=1, help="the number of samples for each figure")
     parser.add_argument(
         "--json", action="store_true", help="print JSON with every round instead of the table"
+    )
+    parser.add_argument(
+        "--publish", action="store_true", help="rewrite the tables of the manual and the full report"
     )
     options = parser.parse_args(arguments)
     if min(*options.rtt, options.mbit, options.rounds) <= 0:
@@ -62,26 +67,18 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
     if not selected(options.only):
         labels = ", ".join(itertools.chain(*selected("")))
         parser.error(f"no label contains {options.only!r}; the labels are: {labels}")
+    if options.publish and (options.only or options.rtt != _RTT_MS or options.mbit != _MBIT):
+        parser.error("--publish requires a full run; remove --only, --rtt and --mbit")
+    if options.publish and options.rounds < _PUBLISHED_ROUNDS:
+        parser.error(f"--publish requires --rounds {_PUBLISHED_ROUNDS} or more")
     return options
 
 
-def _report(rows: list[Row], options: argparse.Namespace) -> str:
-    """Return the results as JSON or Markdown, with the machine and the versions."""
-    host = machine.described()
-    versions = {name: importlib.metadata.version(name) for name in ("rpcfw", "grpcio")}
-    if options.json:
-        figures = [dataclasses.asdict(row) for row in rows]
-        return json.dumps(
-            {"machine": host, "versions": versions, "mbit": options.mbit, "rows": figures}, indent=2
-        )
-    method = "Each figure is one sample."
-    if options.rounds > 1:
-        method = f"Each figure is the median of {options.rounds} rounds."
-    note = (
-        f"{method} Measured with rpcfw {versions['rpcfw']}, grpcio {versions['grpcio']} and {host['python']}, "
-        f"on {host['cores']} cores of {host['cpu']}."
-    )
-    return table(rows, options.mbit, note).markdown()
+def _publish(run: Run) -> None:
+    """Save a run, and write its tables into the manual, the project's README and the full report."""
+    page.DISTANCE.write_text(f"{run.to_json()}\n", encoding="utf-8")
+    page.write(page.RESULTS, page.MANUAL)
+    print(f"Wrote {page.DISTANCE} and its tables", file=sys.stderr)
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -97,7 +94,11 @@ def main(arguments: list[str] | None = None) -> int:
     except NetworkError as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
-    print(_report(rows, options))
+    versions = {name: importlib.metadata.version(name) for name in ("rpcfw", "grpcio")}
+    run = Run(machine.described(), versions, options.mbit, rows)
+    print(run.to_json() if options.json else run.table().markdown())
+    if options.publish:
+        _publish(run)
     return 0
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import math
-import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from statistics import median
 
 from benchmarks.tables import Table, number, times
@@ -14,6 +15,12 @@ SUBJECTS = ("native", "gRPC", "grpcio")
 LIMIT_S = 10.0
 """The longest wait for one call."""
 _MEANING = "A ratio is rpcfw's time divided by grpcio's, or grpcio's rate divided by rpcfw's. Above 1, rpcfw is slower."
+_HEADER = ("Measurement", "Round trip", "rpcfw native", "rpcfw gRPC", "grpcio", "Native ratio", "gRPC ratio")
+_SMALL_CALL = "small call (ms)"
+_BASIC_LABELS = (_SMALL_CALL, "15 MB reply (ms)", "1 download (MB/s)", "call beside 1 download (ms)")
+_DISTANT_MS = 20
+_SLOWER = 1.05
+"""The lowest ratio that a table shows as more than 1.0x."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -34,6 +41,16 @@ class Row:
     def is_rate(self) -> bool:
         """Whether the figures are rates, and not times."""
         return self.label.endswith("(MB/s)")
+
+    @property
+    def is_basic(self) -> bool:
+        """Whether this is one of the basic measurements on a distant link."""
+        return self.label in _BASIC_LABELS and self.rtt_ms >= _DISTANT_MS
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether either of rpcfw's protocols is slower than grpcio."""
+        return max(self.ratio("native"), self.ratio("gRPC")) >= _SLOWER
 
     def ratio(self, subject: str) -> float:
         """Return a subject's median time divided by grpcio's. For a rate, this compares the time per byte."""
@@ -61,35 +78,52 @@ class Row:
         return number(figure)
 
 
-def table(rows: Iterable[Row], mbit: float, note: str = "") -> Table:
-    """Return the table of a run."""
-    header = [
-        "Measurement",
-        "Round trip",
-        "rpcfw native",
-        "rpcfw gRPC",
-        "grpcio",
-        "Native ratio",
-        "gRPC ratio",
-    ]
-    cells = [row.cells() for row in rows]
-    return Table(f"A link of {mbit:g} Mbit/s", header, cells, f"{_MEANING}\n\n{note}".strip())
-
-
 @dataclasses.dataclass(frozen=True)
-class PublishedCall:
-    """The times of a small call in the manual's table, and the caption that names their machine and versions."""
+class Run:
+    """The rows of a run, with its machine, its versions and the bandwidth of its link."""
 
-    native_ms: float
-    grpcio_ms: float
-    caption: str
+    machine: Mapping[str, str | int]
+    versions: Mapping[str, str]
+    mbit: float
+    rows: Sequence[Row]
+
+    def to_json(self) -> str:
+        """Return the run as a JSON document, which `load` reads."""
+        return json.dumps(dataclasses.asdict(self), indent=2)
+
+    @property
+    def caption(self) -> str:
+        """The number of rounds, the versions and the machine."""
+        rounds = len(self.rows[0].rounds["grpcio"])
+        method = "Each figure is one sample."
+        if rounds > 1:
+            method = f"Each figure is the median of {rounds} rounds."
+        versions = "rpcfw {rpcfw}, grpcio {grpcio}".format_map(self.versions)
+        host = "{python}, on {cores} cores of {cpu}".format_map(self.machine)
+        return f"{method} Measured with {versions} and {host}."
+
+    def small_call(self, rtt_ms: float) -> Row:
+        """Return the small call at one distance. Raises ValueError if it was not measured."""
+        for row in self.rows:
+            if (row.label, row.rtt_ms) == (_SMALL_CALL, rtt_ms):
+                return row
+        raise ValueError(f"the results of distance need the small call at {rtt_ms:g} ms")
+
+    def table(self) -> Table:
+        """Return the table with every row."""
+        return self._table(self.rows)
+
+    def summary(self) -> Table:
+        """Return the manual's table: the basic measurements on distant links, and every row that rpcfw loses."""
+        return self._table(row for row in self.rows if row.is_basic or row.is_lost)
+
+    def _table(self, rows: Iterable[Row]) -> Table:
+        cells = [row.cells() for row in rows]
+        return Table(f"A link of {self.mbit:g} Mbit/s", _HEADER, cells, f"{_MEANING}\n\n{self.caption}")
 
 
-def published_call(page: str, rtt_ms: float) -> PublishedCall:
-    """Return the small call at one distance from the manual's page. Raises ValueError if the page lacks it."""
-    section = page.partition("<!-- distance: table -->")[2].partition("<!-- end of distance: table -->")[0]
-    row = re.search(rf"^\| small call \(ms\) \| {rtt_ms:g} ms \|(.*)", section, re.MULTILINE)
-    if row is None:
-        raise ValueError(f"the page's table of distance needs the small call at {rtt_ms:g} ms")
-    native, _, grpcio, *_ = row[1].replace(",", "").split("|")
-    return PublishedCall(float(native), float(grpcio), caption=section.strip().splitlines()[-1])
+def load(file: Path) -> Run:
+    """Read a run from a JSON file."""
+    document = json.loads(file.read_bytes())
+    rows = [Row(**row) for row in document["rows"]]
+    return Run(document["machine"], document["versions"], document["mbit"], rows)

@@ -17,11 +17,11 @@ from pathlib import Path
 
 from benchmarks.everyday import cases, checkout, manual, picture, report
 from benchmarks.everyday.rounds import measure
+from benchmarks.page import MANUAL
 from benchmarks.plan import PUBLISHED_ROUNDS
 from benchmarks.processes import ROOT, SubjectFailed
 
 PICTURE = ROOT / "docs/images/benchmark-everyday.svg"
-PAGE = ROOT / "docs/internals/benchmarks.md"
 README = ROOT / "benchmarks/README.md"
 FULL = {"rounds": PUBLISHED_ROUNDS, "seconds": 0.2}
 FEATURES = {"rounds": 5, "seconds": 0.15}
@@ -107,8 +107,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         options.json.write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")
     if options.publish:
         picture.draw(measurement.series, PICTURE)
-        manual.write(measurement, PAGE, README)
-        print(f"Wrote {PICTURE}, {PAGE} and {README}", file=sys.stderr)
+        manual.write(measurement, MANUAL, README)
+        print(f"Wrote {PICTURE}, {MANUAL} and {README}", file=sys.stderr)
     if any(series.met is False for series in measurement.series.values()):
         return 1
     return 0

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from statistics import median
 
 from benchmarks.everyday import report
 from benchmarks.everyday.cases import Row, Section
 from benchmarks.everyday.rounds import Measurement
 from benchmarks.page import body, with_section
 from benchmarks.results import RPCFW, Series
-from benchmarks.tables import Table, measured_on, ratio_range, times
+from benchmarks.tables import Table, measured_on, ratio_with_range
 
 _HEADER = ("Call", "Compared with", "Native", "JSON")
 _PICTURE = "![Server CPU time relative to FastAPI and grpcio](../images/benchmark-everyday.svg)"
@@ -37,7 +36,12 @@ def _table(series: Mapping[Row, Series], section: Section) -> Table:
     rows = [row for row in series if row.section is section]
     over_json = {row.case: series[row] for row in rows if row.pairing.protocol == "json"}
     cells = [
-        [row.title, row.pairing.peer, _ratio(series[row]), _ratio(over_json[row.case])]
+        [
+            row.title,
+            row.pairing.peer,
+            ratio_with_range(series[row].ratios),
+            ratio_with_range(over_json[row.case].ratios),
+        ]
         for row in rows
         if row.pairing.protocol == "native"
     ]
@@ -46,9 +50,5 @@ def _table(series: Mapping[Row, Series], section: Section) -> Table:
 
 def _shapes_table(series: Mapping[Row, Series]) -> Table:
     rows = [row for row in series if row.section is Section.SHAPES]
-    cells = [[row.title, row.pairing.peer, _ratio(series[row])] for row in rows]
+    cells = [[row.title, row.pairing.peer, ratio_with_range(series[row].ratios)] for row in rows]
     return Table(Section.SHAPES, ("Call", "Compared with", "JSON"), cells)
-
-
-def _ratio(series: Series) -> str:
-    return f"{times(median(series.ratios))} ({ratio_range(series.ratios)})"

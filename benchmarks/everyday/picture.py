@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from benchmarks.everyday.cases import CALLS, PROTOCOLS, STARTUP, Case, Pairing, Row, Section, Work
 from benchmarks.figures import GREY, OURS, PEERS, STYLE
 from benchmarks.results import Series
-from benchmarks.tables import ratio_range, times
+from benchmarks.tables import ratio_range, ratio_with_range, times
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -34,8 +34,7 @@ def draw(series: Mapping[Row, Series], path: Path) -> None:
     longest = max(1.0, *map(median, ratios.values()))
     caption = (
         "The number in a label is the number of rows in the result.\n"
-        f"Starting {Case(Work.STARTUP).title} with gRPC takes {times(median(startup))} FastAPI's CPU time "
-        f"({ratio_range(startup)})."
+        f"Starting {Case(Work.STARTUP).title} with gRPC takes {ratio_with_range(startup)} FastAPI's CPU time."
     )
     with rc_context(STYLE):
         figure = Figure(figsize=_SIZE_INCHES, layout="constrained")

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from benchmarks import machine
 from benchmarks.catalog import Entry, Kind
-from benchmarks.page import body, with_section
+from benchmarks.page import MANUAL, README, body, with_section
 from benchmarks.plan import PUBLISHED_ROUNDS
 from benchmarks.processes import ROOT, RunningSubject, SubjectFailed
 from benchmarks.progress import Bar
@@ -31,7 +31,6 @@ from benchmarks.transports.pacing import IN_FLIGHT
 from benchmarks.transports.report import Row
 from benchmarks.transports.subjects import SUBJECTS, Case
 
-PAGE = ROOT / "docs/internals/benchmarks.md"
 PICTURE = ROOT / "build/transports.svg"
 
 _WARM_UP_S = 0.05
@@ -42,11 +41,11 @@ _STANDARD_OUTPUT = Path("-")
 
 def measure(names: Sequence[str], rounds: int, seconds: float) -> dict[str, Row]:
     """Measure the named rows in each round, in alternating order. Raises SubjectFailed."""
-    turns = [(name, case) for name in names for case in SUBJECTS[name].cases]
+    turns = _turns(names, rounds)
     found: dict[str, dict[Case, list[Round]]] = {name: {} for name in names}
     turn_s = seconds + _WARM_UP_S
     with Bar() as bar, contextlib.ExitStack() as stack:
-        bar.plan(len(names) * _START_S + rounds * len(turns) * turn_s)
+        bar.plan(len(names) * _START_S + len(turns) * turn_s)
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         running = {}
         for name in names:
@@ -56,15 +55,28 @@ def measure(names: Sequence[str], rounds: int, seconds: float) -> dict[str, Row]
             with _failing_as(name):
                 running[name].described()
             bar.advance(_START_S)
-        for index in range(rounds):
-            for name, case in turns:
-                bar.show(f"round {index + 1} of {rounds}: {SUBJECTS[name].name}")
-                with _failing_as(name):
-                    sample = _sample(running[name], case, seconds)
-                found[name].setdefault(case, []).append(sample)
-                bar.advance(turn_s)
-            turns.reverse()
+        for name, case in turns:
+            samples = found[name].setdefault(case, [])
+            figure = "latency" if case is Case.LATENCY else "rate"
+            bar.show(f"{figure}, round {len(samples) + 1} of {rounds}: {SUBJECTS[name].name}")
+            with _failing_as(name):
+                samples.append(_sample(running[name], case, seconds))
+            bar.advance(turn_s)
     return {name: report.summarize(SUBJECTS[name].name, found[name]) for name in names}
+
+
+def _turns(names: Sequence[str], rounds: int) -> list[tuple[str, Case]]:
+    """Return the row and the case of each sample, in the order in which they are taken."""
+    cases = [(name, case) for name in names for case in SUBJECTS[name].cases]
+    latencies = [(name, case) for name, case in cases if case is Case.LATENCY]
+    rates = [(name, case) for name, case in cases if case is not Case.LATENCY]
+    turns: list[tuple[str, Case]] = []
+    # Latency comes first, because a server suspends busy polling for a while after many concurrent calls.
+    for phase in (latencies, rates):
+        for _ in range(rounds):
+            turns += phase
+            phase.reverse()
+    return turns
 
 
 @contextlib.contextmanager
@@ -103,7 +115,9 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         metavar="FILE",
         help="write the results as JSON to FILE, or print them instead of the table",
     )
-    parser.add_argument("--publish", action="store_true", help="rewrite the manual's table")
+    parser.add_argument(
+        "--publish", action="store_true", help="rewrite the tables of the manual and the README"
+    )
     chosen = parser.parse_args(arguments)
     selected = {name.strip() for name in chosen.only.split(",")}
     if unknown := selected - SUBJECTS.keys():
@@ -133,21 +147,24 @@ def _write(path: Path, text: str) -> None:
     print(f"Wrote {path}", file=sys.stderr)
 
 
-def _report(rows: Mapping[str, Row], chosen: argparse.Namespace) -> None:
-    table = report.table(rows.values())
-    notes = report.notes(rows.values())
+def _report(by_name: Mapping[str, Row], chosen: argparse.Namespace) -> None:
+    rows = list(by_name.values())
     if chosen.json == _STANDARD_OUTPUT:
-        print(_to_json(rows), flush=True)
+        print(_to_json(by_name), flush=True)
     else:
-        print(f"{table.text()}\n\n{notes}", flush=True)
+        print(f"{report.table(rows).text()}\n\n{report.notes(rows)}", flush=True)
         if chosen.json:
-            _write(chosen.json, _to_json(rows))
-    _write(PICTURE, picture.draw(rows.values()))
+            _write(chosen.json, _to_json(by_name))
+    _write(PICTURE, picture.draw(rows))
     if chosen.publish:
-        page = PAGE.read_text(encoding="utf-8")
-        relative = report.relative_table(rows.values(), baseline=rows["tcp"])
-        text = f"{body(relative)}\n\n{report.caption(rows.values())}"
-        _write(PAGE, with_section(page, "transports: table", text))
+        caption = report.caption(rows)
+        _publish(MANUAL, body(report.table(rows)), report.level_rates(rows), caption)
+        _publish(README, body(report.short_table(rows)), caption)
+
+
+def _publish(page: Path, *paragraphs: str) -> None:
+    old = page.read_text(encoding="utf-8")
+    _write(page, with_section(old, "transports: table", "\n\n".join(paragraphs)))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from benchmarks.catalog import Kind
+from benchmarks.distance.results import Row, Run
 from benchmarks.results import AWAITED, RPCFW, Cell, Results, Round, Series, SubjectInfo
 from benchmarks.subject import Workload
 
@@ -51,6 +52,13 @@ def series(
         for name, found in cpu_us.items()
     }
     return Series(table, title, rounds, at_most=at_most)
+
+
+def distant(*rows: Row) -> Run:
+    """Build a run of the distance benchmark from these rows, or from one small call."""
+    small_call = Row(100, "small call (ms)", {"native": [1250], "gRPC": [1], "grpcio": [1000]})
+    machine = {"cpu": "abacus", "cores": 2, "python": "CPython 3.11"}
+    return Run(machine, {"rpcfw": "0", "grpcio": "1"}, 200, list(rows or [small_call]))
 
 
 def _round(depth: int, figure: float) -> Round:

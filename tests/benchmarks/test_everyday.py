@@ -97,20 +97,17 @@ def test_features_selects_their_rows_and_a_row_without_a_goal_does_not_fail(monk
 
 def test_publish_writes_the_features_and_names_the_version(monkeypatch, tmp_path):
     page = tmp_path / "benchmarks.md"
-    page.write_bytes(everyday.PAGE.read_bytes())
+    page.write_bytes(everyday.MANUAL.read_bytes())
     monkeypatch.setattr(everyday, "measure", measure_half_the_time)
-    monkeypatch.setattr(everyday, "PAGE", page)
+    monkeypatch.setattr(everyday, "MANUAL", page)
     readme = tmp_path / "README.md"
     readme.write_bytes(everyday.README.read_bytes())
     monkeypatch.setattr(everyday, "README", readme)
     monkeypatch.setattr(everyday.picture, "draw", lambda *_: None)  # the tests do not require matplotlib
     assert everyday.main(["--publish"]) == 0
     text = readme.read_text("utf-8")
-    assert (
-        "| Sync handler; Pydantic models: 1,000 | async handler | 0.50x (0.50x to 0.50x) | 0.50x (0.50x to 0.50x) |\n"
-        in text
-    )
-    assert "| Dicts: 50 | FastAPI | 0.50x (0.50x to 0.50x) | 0.50x (0.50x to 0.50x) |\n" in text
+    assert "| Sync handler; Pydantic models: 1,000 | async handler | 0.50x | 0.50x |\n" in text
+    assert "| Dicts: 50 | FastAPI | 0.50x | 0.50x |\n" in text
     assert text.count("rpcfw 9.9.") == 3
     text = page.read_text("utf-8")
     assert "rpcfw 9.9." in text

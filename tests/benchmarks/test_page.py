@@ -8,6 +8,7 @@ from benchmarks.catalog import entries
 from benchmarks.distance import results as distance
 from benchmarks.page import (
     BLOCKING_CLIENTS,
+    DISTANCE,
     HANDLERS,
     STARTED_SERVERS,
     all_figures,
@@ -21,13 +22,9 @@ from benchmarks.processes import ROOT
 from benchmarks.results import AWAITED, PRODUCTION, RPCFW, load
 from benchmarks.subject import Workload
 from benchmarks.tables import times
-from tests.benchmarks.results import made_up, series
+from tests.benchmarks.results import distant, made_up, series
 
 CALL = Workload.GET_ORDER
-
-
-def manual():
-    return (ROOT / "docs/internals/benchmarks.md").read_text(encoding="utf-8")
 
 
 def complete_run():
@@ -44,7 +41,7 @@ def complete_run():
 def test_the_summary_compares_rpcfw_with_the_other_libraries():
     results = made_up({(CALL, 64, RPCFW): [120], (CALL, 64, AWAITED): [100], (CALL, 64, "nats-py"): [30]})
     page = filled("<!-- summary -->\nold\n<!-- end of summary -->\n", results)
-    assert "| rpcfw |  |  |  |\n| nats-py | 4.0x | 4.0x to 4.0x |  |\n\nrpcfw makes **120 calls" in page
+    assert "| rpcfw |  |  |  |\n| nats-py | 4.0x |  |  |\n\nrpcfw makes **120 calls" in page
 
 
 def test_a_ratio_is_the_median_of_its_rounds_and_has_their_range_and_number():
@@ -62,7 +59,10 @@ def test_the_manual_and_the_full_report_show_the_same_rounded_rate_and_ratio():
     results = made_up(
         {(CALL, 64, RPCFW): [102_708, 160_000, 90_000], (CALL, 64, "grpc.aio"): [3000, 2000, 2428]}
     )
-    for text in (filled("<!-- summary -->\n<!-- end of summary -->", results), all_figures(results)):
+    for text in (
+        filled("<!-- summary -->\n<!-- end of summary -->", results),
+        all_figures(results, distant()),
+    ):
         assert "100,000 " in text
         assert "| 37x |" in text
 
@@ -71,8 +71,18 @@ def test_the_summary_shows_handlers_that_suspend_or_build_their_result():
     rates = {RPCFW: [120], "rpcfw, handlers that wait": [60], "rpcfw, built": [80]}
     results = made_up({(CALL, 64, name): rate for name, rate in rates.items()})
     page = filled("<!-- summary -->\n<!-- end of summary -->", results)
-    assert "| rpcfw, handler suspends | 2.0x |" in page
-    assert "| rpcfw, handler builds its result | 1.5x |" in page
+    assert "It makes 80 if the handler builds its result, and 60 if the handler suspends.\n" in page
+    assert "| rpcfw, " not in page
+
+
+def test_rpcfw_is_never_shown_as_faster_than_itself():
+    results = made_up({(CALL, 64, RPCFW): [120], (CALL, 64, "rpcfw, built"): [40]})
+    results.series.append(series(PRODUCTION, "", {RPCFW: [10], "rpcfw, tracing 1% of calls": [30]}))
+    page = filled(
+        "<!-- summary -->\n<!-- end of summary --><!-- production -->\n<!-- end of production -->", results
+    )
+    assert "**100,000 calls per second**. It makes 33,000 if 1% of the calls are traced.\n" in page
+    assert "3.0x" not in page + all_figures(results, distant())
 
 
 @pytest.mark.parametrize(("rate", "is_shown"), [(30, True), (10, False)])
@@ -93,9 +103,12 @@ def test_each_section_names_the_machine_and_the_version():
 
 def test_the_figures_of_the_readme_are_those_of_the_committed_results():
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert with_headline(readme, load(ROOT / "benchmarks/results/latest.json"), manual()) == readme
+    assert (
+        with_headline(readme, load(ROOT / "benchmarks/results/latest.json"), distance.load(DISTANCE))
+        == readme
+    )
     section = readme.partition("## Performance")[2].partition("\n## ")[0]
-    prose = re.sub(r"(?s)<!-- headline -->.*<!-- end of headline -->", "", section)
+    prose = re.sub(r"(?s)<!-- ([^\n]+) -->\n.*?<!-- end of \1 -->", "", section)
     assert "(docs/internals/benchmarks.md)" in prose
     assert re.findall(r"\b\d+", prose) == []
 
@@ -117,24 +130,21 @@ def test_a_section_that_was_not_measured_says_so():
 def test_the_full_report_shows_cpu_times_and_their_ratios_in_separate_tables():
     results = made_up({})
     results.series.append(series("HTTP", "GET", {RPCFW: [10], "BlackSheep": [20], "Django-Bolt": []}))
-    lines = all_figures(results).splitlines()
+    lines = all_figures(results, distant()).splitlines()
     assert "| GET | 10.0 µs | 20.0 µs | not measured |" in lines
-    assert "| GET | 0.50x | 0.50x to 0.50x |" in lines
+    assert "| GET | 0.50x |  |" in lines
 
 
 def test_the_headline_has_one_rate_in_a_row_and_a_distant_call_even_if_it_is_slower():
-    row = distance.Row(100, "small call (ms)", {"native": [1250], "gRPC": [1], "grpcio": [1000]})
-    table = distance.table([row], 200, "Measured elsewhere.").markdown()
-    page = f"<!-- distance: table -->\n{table}\n<!-- end of distance: table -->"
-    found = headline(complete_run(), page)
-    assert found.rows[-2][1:] == ["10 calls/s", "grpc.aio", "1.0x", "1.0x to 1.0x"]
+    found = headline(complete_run(), distant())
+    assert found.rows[-2][1:] == ["10 calls/s", "grpc.aio", "1.0x", ""]
     assert found.rows[-1][1:] == ["1,250 ms", "grpc.aio", "0.80x", ""]
-    assert found.note.endswith("Distant call: Measured elsewhere.")
+    assert found.note.endswith("grpcio 1 and CPython 3.11, on 2 cores of abacus.")
 
 
-def test_the_headline_requires_the_table_of_distance():
-    with pytest.raises(ValueError, match="needs the small call at 100 ms"):
-        headline(complete_run(), "# Benchmarks")
+def test_the_headline_requires_the_distant_small_call():
+    with pytest.raises(ValueError, match="need the small call at 100 ms"):
+        headline(complete_run(), distant(distance.Row(20, "small call (ms)")))
 
 
 @pytest.mark.parametrize(
@@ -146,6 +156,12 @@ def test_a_page_has_ratios_with_two_digits_and_explains_medians_once(page):
     ratios = re.findall(r"\b(\d[\d.,]*)x\b", text)
     assert [ratio for ratio in ratios if times(float(ratio.replace(",", ""))) != f"{ratio}x"] == []
     assert " ".join(text.split()).count("medians of the rounds") == 1
+    assert re.findall(r"(?<![\d.,])([\d.,]+x) to \1", text) == []
+
+
+def test_no_published_figure_comes_from_a_development_version():
+    pages = [ROOT / "README.md", *ROOT.glob("benchmarks/**/README.md"), ROOT / "docs/internals/benchmarks.md"]
+    assert [page for page in pages if re.search(r"\d\.dev\d", page.read_text(encoding="utf-8"))] == []
 
 
 def test_the_tables_name_existing_subjects():
@@ -163,7 +179,7 @@ def test_blocking_calls_are_compared_with_pyro5_and_an_unmeasured_table_is_kept(
     page.write_text(section("blocking calls") + section("startup"))
     write_script_tables(results, page)
     text = page.read_text(encoding="utf-8")
-    assert "| rpcfw, blocking stub | 150 µs | 0.75x | 0.75x to 0.75x | 120 µs | 1.2x | 1.2x to 1.2x |" in text
+    assert "| rpcfw, blocking stub | 150 µs | 0.75x |  | 120 µs | 1.2x |  |" in text
     assert text.endswith(section("startup"))
 
 
@@ -198,7 +214,7 @@ def test_a_run_with_too_few_successful_rounds_is_not_published(monkeypatch, caps
     monkeypatch.setattr("sys.argv", ["benchmarks", "--scripts", "--publish"])
     monkeypatch.setattr("signal.signal", lambda *_: None)
     monkeypatch.setattr(command, "_measure", lambda _: made_up({}))
-    monkeypatch.setattr(command, "_PAGE", tmp_path / "missing.md")
+    monkeypatch.setattr("benchmarks.page.MANUAL", tmp_path / "missing.md")
     assert command.main() == 2
     assert "nothing was published" in capsys.readouterr().err
 
