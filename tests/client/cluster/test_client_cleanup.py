@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+from unittest import mock
 
 import pytest
 
@@ -40,6 +41,52 @@ async def test_a_client_finishes_closing_if_the_task_that_closes_it_is_cancelled
         await asyncio.sleep(1)
         assert closing.cancelled()
         assert [server.connections for server in fleet.servers.values()] == [0, 0]
+
+
+@virtual_time
+async def test_closing_again_waits_for_a_close_that_was_cancelled():
+    async with Fleet() as fleet:
+        await fleet.open("a")
+        client = fleet.connect()
+        await client.stub(Desk).who()
+        [channel] = client.channels
+        close_channel, closed = channel.close, asyncio.Event()
+
+        async def close_slowly():
+            await asyncio.sleep(2)
+            await close_channel()
+            closed.set()
+
+        with mock.patch.object(type(channel), "close", lambda _: close_slowly()):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(client.close(), 1)
+            await client.close()
+        assert closed.is_set()
+
+
+@virtual_time
+async def test_a_cleanup_hook_can_close_its_own_client():
+    @rpcfw.service("tests.Listener")
+    class Listener:
+        async def notify(self) -> None: ...
+
+        @rpcfw.on_release
+        async def released(self):
+            await client.close()
+            closed.set()
+
+    @rpcfw.service("tests.Publisher")
+    class Publisher:
+        async def subscribe(self, listener: rpcfw.Ref[Listener]) -> None:
+            await asyncio.sleep(1)
+            rpcfw.release(listener)
+
+    closed = asyncio.Event()
+    async with Fleet() as fleet:
+        await fleet.harness.serve(Publisher(), listen="mem://a")
+        client = rpcfw.connect("mem://a", transports=fleet.harness.transports, cluster=rpcfw.ClusterOptions())
+        await client.stub(Publisher).subscribe(Listener())
+        await asyncio.wait_for(closed.wait(), 5)
 
 
 @virtual_time
