@@ -63,8 +63,7 @@ def headline(results: Results, distant: distance.Run) -> Table:
     distant_call = f"[Distant call]({_MANUAL_LINK}#distance) ({_DISTANT_RTT_MS} ms round trip)"
     measured = distant.small_call(_DISTANT_RTT_MS)
     native_ms = median(measured.rounds["native"])
-    advantage = 1 / measured.ratio("native")
-    rows.append([distant_call, f"{number(native_ms)} ms", "grpc.aio", times(advantage), ""])
+    rows.append([distant_call, f"{number(native_ms)} ms", "grpc.aio", times(measured.ratio("native")), ""])
 
     rounds = [len(series.rates(RPCFW)) for series in _production_series(results)]
     loopback = _measured_on(results, min([len(_rates(ours)), *rounds]))

@@ -14,13 +14,21 @@ from benchmarks.tables import Table, number, times
 SUBJECTS = ("native", "gRPC", "grpcio")
 LIMIT_S = 10.0
 """The longest wait for one call."""
-_MEANING = "A ratio is rpcfw's time divided by grpcio's, or grpcio's rate divided by rpcfw's. Above 1, rpcfw is slower."
-_HEADER = ("Measurement", "Round trip", "rpcfw native", "rpcfw gRPC", "grpcio", "Native ratio", "gRPC ratio")
+_MEANING = "The last two columns compare rpcfw with grpcio. Below 1, rpcfw is slower."
+_HEADER = (
+    "Measurement",
+    "Round trip",
+    "rpcfw native",
+    "rpcfw gRPC",
+    "grpcio",
+    "Native is faster by",
+    "gRPC is faster by",
+)
 _SMALL_CALL = "small call (ms)"
 _BASIC_LABELS = (_SMALL_CALL, "15 MB reply (ms)", "1 download (MB/s)", "call beside 1 download (ms)")
 _DISTANT_MS = 20
-_SLOWER = 1.05
-"""The lowest ratio that a table shows as more than 1.0x."""
+_SLOWER = 0.95
+"""The highest ratio that counts as a loss."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -50,15 +58,15 @@ class Row:
     @property
     def is_lost(self) -> bool:
         """Whether either of rpcfw's protocols is slower than grpcio."""
-        return max(self.ratio("native"), self.ratio("gRPC")) >= _SLOWER
+        return min(self.ratio("native"), self.ratio("gRPC")) <= _SLOWER
 
     def ratio(self, subject: str) -> float:
-        """Return a subject's median time divided by grpcio's. For a rate, this compares the time per byte."""
+        """Return how many times as fast as grpcio a subject is, from the medians of their rounds."""
         ours = median(self.rounds[subject])
         theirs = median(self.rounds["grpcio"])
         if self.is_rate:
-            return theirs / ours if ours else math.inf
-        return ours / theirs
+            return ours / theirs if theirs else math.inf
+        return theirs / ours
 
     def cells(self) -> list[str]:
         """Return the cells of this row in the table."""

@@ -7,16 +7,16 @@ from benchmarks.distance.results import LIMIT_S, Row, load
 from tests.benchmarks.results import distant
 
 
-def test_a_ratio_above_one_means_slower_for_both_rates_and_times():
+def test_a_ratio_above_one_means_faster_for_both_rates_and_times():
     rounds = {"native": [10.0], "gRPC": [40.0], "grpcio": [20.0]}
     rows = [Row(20, "1 download (MB/s)", rounds), Row(100, "small call (ms)", rounds)]
     lines = distant(*rows).table().markdown().splitlines()
-    assert "| 1 download (MB/s) | 20 ms | 10.0 | 40.0 | 20.0 | 2.0x | 0.50x |" in lines
-    assert "| small call (ms) | 100 ms | 10.0 | 40.0 | 20.0 | 0.50x | 2.0x |" in lines
+    assert "| 1 download (MB/s) | 20 ms | 10.0 | 40.0 | 20.0 | 0.50x | 2.0x |" in lines
+    assert "| small call (ms) | 100 ms | 10.0 | 40.0 | 20.0 | 2.0x | 0.50x |" in lines
 
 
 def test_a_ratio_is_the_quotient_of_the_figures_in_its_row():
-    assert Row(1, "small call (ms)", {"native": [1, 6, 9], "grpcio": [1, 2, 9]}).ratio("native") == 3
+    assert Row(1, "small call (ms)", {"native": [1, 2, 9], "grpcio": [1, 6, 9]}).ratio("native") == 3
 
 
 def test_a_cancelled_call_is_shown_as_a_lower_bound():
