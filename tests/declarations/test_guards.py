@@ -401,6 +401,7 @@ def only_raises(amount):
     [
         is_positive,
         has_account,
+        only_returns_true,
         Accounts().exists,
         has_credit,
         has_any_right,
@@ -430,19 +431,6 @@ async def test_each_form_of_a_guard_covers_the_methods_of_a_mixin(provider):
         await client.stub(Bank).pay(1)
         with denied():
             await client.stub(Bank).pay(-1)
-
-
-async def test_a_guard_that_returns_true_or_none_needs_an_annotation(caplog):
-    @rpcfw.service
-    class Bank:
-        @guard(only_returns_true)
-        async def pay(self, amount: int) -> None: ...
-
-    async with rpcfw.serve(Bank()) as server, rpcfw.connect(server.endpoint) as client:
-        await client.stub(Bank).pay(1)
-        with pytest.raises(rpcfw.RpcError):
-            await client.stub(Bank).pay(-1)
-    assert "returns True or None; declare it `-> bool`" in caplog.text
 
 
 async def test_a_rejection_is_not_stored_as_the_outcome_of_a_key():

@@ -59,7 +59,7 @@ def _returns_nothing(code: CodeType) -> bool:
     return return_count > 0
 
 
-def definition_of(function: FunctionType | CodeType) -> ast.AST | None:
+def definition_of(function: CodeType) -> ast.AST | None:
     """Return the syntax tree of a function's definition, or None if its source is not available."""
     try:
         source = inspect.getsource(function)
