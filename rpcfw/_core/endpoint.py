@@ -16,6 +16,8 @@ from types import MappingProxyType
 from urllib.parse import SplitResult, parse_qsl, quote, urlencode, urlsplit
 
 SCHEMES = ("tcp", "tls", "unix", "mem", "udp", "grpc", "grpcs")
+SECURE_SCHEMES = {"tcp": "tls", "grpc": "grpcs"}
+"""Maps each unencrypted scheme to its form with TLS."""
 NETWORK_SCHEMES = ("tcp", "tls", "udp", "grpc", "grpcs")
 """The schemes that have a host and a port."""
 LOCAL_URL = "mem://local"

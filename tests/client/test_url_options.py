@@ -1,4 +1,6 @@
-"""An option in a URL takes effect or is reported."""
+"""An option in a URL takes effect or is rejected."""
+
+import re
 
 import pytest
 
@@ -37,11 +39,9 @@ def test_a_name_in_memory_can_end_with_a_port():
         ("tcp://127.0.0.1:1?timeout_s=5", "connect()"),
     ],
 )
-def test_an_option_without_effect_is_reported_once(url, fix, caplog):
-    rpcfw.connect(url)
-    rpcfw.connect(url)
-    (warning,) = caplog.messages
-    assert fix in warning
+def test_an_option_without_effect_is_rejected(url, fix):
+    with pytest.raises(ValueError, match=re.escape(fix)):
+        rpcfw.connect(url)
 
 
 def test_labels_and_suitable_options_are_not_reported(caplog):
@@ -49,6 +49,6 @@ def test_labels_and_suitable_options_are_not_reported(caplog):
     assert caplog.messages == []
 
 
-def test_a_server_names_the_scheme_for_grpc(caplog):
-    rpcfw.serve(Stock(), listen="tcp://127.0.0.1:0?protocol=grpc")
-    assert caplog.messages == ["tcp://127.0.0.1:0 ignores protocol=grpc; use grpc://, or remove the option"]
+def test_a_server_names_the_scheme_for_grpc():
+    with pytest.raises(ValueError, match="with protocol=grpc; use grpc://"):
+        rpcfw.serve(Stock(), listen="tcp://127.0.0.1:0?protocol=grpc")

@@ -107,11 +107,10 @@ def test_a_certificate_on_an_unencrypted_address_is_an_error():
         rpcfw.serve(Stock(), listen=f"{GRPC}?cert=own.pem", protocols=[Grpc()])
 
 
-def test_a_certificate_on_a_tcp_address_causes_a_warning(caplog):
-    rpcfw.serve(Stock(), listen="tcp://127.0.0.1:0?cert=own.pem")
-    assert caplog.messages == [
-        "tcp://127.0.0.1:0 is not encrypted and ignores cert=; use tls://, or remove the option"
-    ]
+@pytest.mark.parametrize("option", ["cert", "ca"])
+def test_a_certificate_on_a_tcp_address_is_an_error(option):
+    with pytest.raises(ValueError, match=f"has the option {option}=; use tls://"):
+        rpcfw.serve(Stock(), listen=f"tcp://127.0.0.1:0?{option}=own.pem")
 
 
 async def test_a_grpc_server_cannot_advertise_a_native_address():
