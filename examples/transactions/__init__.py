@@ -1,7 +1,7 @@
 """Distributed transactions, shown with a shop in which each order changes three databases.
 
 The shop's saga, TCC and outbox use `rpcfw.transactions`. The modules below implement the other schemes for teaching,
-and keep the saga and TCC of release 0.2 working.
+and a saga and TCC on the example coordinator.
 
 | Module | Purpose |
 |---|---|

@@ -65,7 +65,7 @@ class Action:
     def unpacked(self, text: str) -> tuple[Any, ...]:
         """Decode stored arguments, using the defaults of parameters that were added since."""
         stored = msgspec.json.decode(text, type=dict[str, msgspec.Raw] | list[msgspec.Raw])
-        if isinstance(stored, list):  # written by an earlier release
+        if isinstance(stored, list):  # a stored row may list the arguments by position
             stored = dict(zip((one.name for one in self.method.parameters), stored, strict=False))
 
         def value(one: rpcfw.Parameter) -> Any:

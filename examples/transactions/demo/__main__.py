@@ -106,7 +106,7 @@ def main() -> int:
         "--scheme",
         action="append",
         choices=SHOPS,
-        help="scheme to run; can be repeated (default: all, but the legacy shops only with --json or --bench)",
+        help="scheme to run; can be repeated (default: all, but the coordinated shops only with --json or --bench)",
     )
     parser.add_argument("--json", action="store_true", help="print only the results, as JSON")
     parser.add_argument("--bench", action="store_true", help="print only the comparison, as Markdown")
@@ -130,7 +130,7 @@ def main() -> int:
     options = parser.parse_args()
     known = SHOPS if options.coordinators == 1 else COORDINATED
     is_report = options.json or options.bench
-    schemes = options.scheme or [name for name in known if is_report or not name.endswith("-legacy")]
+    schemes = options.scheme or [name for name in known if is_report or not name.endswith("-coordinated")]
     if not {*schemes} <= {*known}:
         parser.error(f"--coordinators {options.coordinators}: supported only for {', '.join(known)}")
     if options.seconds <= 0:

@@ -42,10 +42,10 @@ from examples.transactions.schemes.two_phase import InDoubt, TwoPhase
 from examples.transactions.schemes.xa import Recovery, Xa
 from examples.transactions.shop import (
     at,
+    coordinated_saga,
+    coordinated_tcc,
     half_messages,
     lcn,
-    legacy_saga,
-    legacy_tcc,
     messages,
     outbox,
     saga,
@@ -62,8 +62,8 @@ from rpcfw.router import ToLeader
 Observers = Callable[[str], list[rpcfw.Observer]]
 
 SCHEMES: dict[type[Scheme], Any] = {
-    Tcc: legacy_tcc,
-    Saga: legacy_saga,
+    Tcc: coordinated_tcc,
+    Saga: coordinated_saga,
     TwoPhase: two_phase,
     ThreePhase: three_phase,
     Lcn: lcn,
@@ -73,7 +73,9 @@ SCHEMES: dict[type[Scheme], Any] = {
 """Maps each scheme of the example coordinator to its shop module."""
 LIBRARY: dict[str, Any] = {"saga": saga, "tcc": tcc, "outbox": outbox}
 """The shops that use `rpcfw.transactions`, and do not need the ``coordinator`` server."""
-COORDINATED = {each.scheme + "-legacy" * (each.scheme in LIBRARY): shop for each, shop in SCHEMES.items()}
+COORDINATED = {
+    each.scheme + "-coordinated" * (each.scheme in LIBRARY): shop for each, shop in SCHEMES.items()
+}
 """The shops that use the example coordinator."""
 SHOPS = LIBRARY | COORDINATED | {"messages": messages, "half": half_messages}
 """All shops. Their order numbers start with these names."""

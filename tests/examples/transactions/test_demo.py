@@ -21,7 +21,7 @@ from examples.transactions.demo import load
 from examples.transactions.demo.figures import overhead, user_lines
 from examples.transactions.demo.processes import ShopProcesses, commits
 from examples.transactions.demo.recorder import LOOKS, ProcessRecorder, RecordedEvent, SeenDatabase
-from examples.transactions.shop import half_messages, legacy_tcc, tcc, two_phase
+from examples.transactions.shop import coordinated_tcc, half_messages, tcc, two_phase
 from examples.transactions.shop.customers import Told
 from examples.transactions.shop.servers import SCHEMES, SHOPS, serving
 from rpcfw.testing import Host, Simulation, simulate
@@ -69,7 +69,7 @@ def test_commits_in_the_log_of_sqlite_are_the_syncs_of_the_disk() -> None:
     async def buy(simulation: Simulation) -> None:
         world = World(simulation)
         async with rpcfw.connect(URLS["orders"]) as client:
-            orders = client.stub(legacy_tcc.Orders)
+            orders = client.stub(coordinated_tcc.Orders)
             await orders.place_order("ada", "tea", 2)
             await world.settle()
             disk, synced = simulation.host("stock").disk, []
@@ -138,9 +138,9 @@ def test_a_slow_first_order_is_not_measured(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ("", {*SHOPS} - {"saga-legacy", "tcc-legacy"}),
+        ("", {*SHOPS} - {"saga-coordinated", "tcc-coordinated"}),
         ("--coordinators 3", {"2pc", "3pc", "lcn", "at", "xa"}),
-        ("--scheme saga-legacy --scheme tcc-legacy", {"saga-legacy", "tcc-legacy"}),
+        ("--scheme saga-coordinated --scheme tcc-coordinated", {"saga-coordinated", "tcc-coordinated"}),
         ("--bench", {*SHOPS}),
         ("--json", {*SHOPS}),
     ],

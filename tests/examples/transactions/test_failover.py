@@ -25,7 +25,7 @@ from examples.transactions.participant import BranchDatabase, Participant
 from examples.transactions.replica import Replica
 from examples.transactions.replicated_log import ReplicatedLog
 from examples.transactions.schemes.tcc import Tcc
-from examples.transactions.shop import legacy_tcc as tcc
+from examples.transactions.shop import coordinated_tcc as tcc
 from examples.transactions.shop import two_phase
 from examples.transactions.shop.servers import open_database
 from rpcfw.crash_points import HOST, crash_point

@@ -18,8 +18,8 @@ from examples.transactions.guard import Closed
 from examples.transactions.participant import BranchDatabase, Participant
 from examples.transactions.pruning import PAUSE_S, Pruning
 from examples.transactions.scheme import Action, Scheme
-from examples.transactions.shop import legacy_saga as saga
-from examples.transactions.shop import legacy_tcc as tcc
+from examples.transactions.shop import coordinated_saga as saga
+from examples.transactions.shop import coordinated_tcc as tcc
 from examples.transactions.shop import tables
 from rpcfw.testing import Simulation, simulate
 

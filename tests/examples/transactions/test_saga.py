@@ -22,7 +22,7 @@ from examples.transactions.machine import (
     advance,
 )
 from examples.transactions.schemes.saga import RETRIABLE, Saga, saga
-from examples.transactions.shop import legacy_saga as shop
+from examples.transactions.shop import coordinated_saga as shop
 from rpcfw.testing import Simulation, simulate
 from rpcfw.transactions.coordinator import delivery
 from tests.sim.transactions.shop import URLS, World

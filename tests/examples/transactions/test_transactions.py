@@ -101,12 +101,12 @@ def not_closing(self: Guard, action: str) -> str | None:
 @pytest.mark.parametrize(
     ("scheme", "owner", "name", "mutant"),
     [
-        ("tcc-legacy", Guard, "once", every_time),
-        ("tcc-legacy", Guard, "close", not_closing),
-        ("saga-legacy", Guard, "close", not_closing),
+        ("tcc-coordinated", Guard, "once", every_time),
+        ("tcc-coordinated", Guard, "close", not_closing),
+        ("saga-coordinated", Guard, "close", not_closing),
         ("messages", Guard, "once", every_time),
         ("2pc", Redo, "prepare", lambda *_: True),
-        ("tcc-legacy", sqlite, "SETTINGS", ("journal_mode = WAL", "synchronous = OFF")),
+        ("tcc-coordinated", sqlite, "SETTINGS", ("journal_mode = WAL", "synchronous = OFF")),
     ],
     ids=[
         "duplicates",
@@ -130,8 +130,8 @@ def test_money_is_not_conserved_without_the_guard_or_syncing(
 def test_an_order_that_cannot_begin_is_unknown_as_the_same_call_may_come_again() -> None:
     async def order(simulation: Simulation) -> None:
         world = World(simulation)
-        async with rpcfw.connect(URLS["orders"], middleware=[identified("tcc-legacy")]) as client:
-            orders = client.stub(SHOPS["tcc-legacy"].Orders)
+        async with rpcfw.connect(URLS["orders"], middleware=[identified("tcc-coordinated")]) as client:
+            orders = client.stub(SHOPS["tcc-coordinated"].Orders)
             await simulation.crash("coordinator")
             with pytest.raises(OutcomeUnknown) as unknown:
                 await orders.place_order("ada", "tea", 2)
@@ -163,8 +163,8 @@ def test_a_commit_whose_reply_is_lost_is_not_reported_as_failed(
 
     async def order(simulation: Simulation) -> None:
         world = World(simulation)
-        async with rpcfw.connect(URLS["orders"], middleware=[identified("tcc-legacy")]) as client:
-            await buy(client.stub(SHOPS["tcc-legacy"].Orders), simulation.rng, world.told)
+        async with rpcfw.connect(URLS["orders"], middleware=[identified("tcc-coordinated")]) as client:
+            await buy(client.stub(SHOPS["tcc-coordinated"].Orders), simulation.rng, world.told)
         await world.settle()
         world.check()
         assert len(world.told.unknown) == 1
@@ -180,7 +180,7 @@ def test_a_reservation_outside_of_a_transaction_is_rejected() -> None:
     async def reserve(simulation: Simulation) -> None:
         World(simulation)
         async with rpcfw.connect(URLS["stock"]) as client:
-            await client.stub(SHOPS["tcc-legacy"].Stock).reserve("tea", 1)
+            await client.stub(SHOPS["tcc-coordinated"].Stock).reserve("tea", 1)
 
     with pytest.raises(rpcfw.RpcError, match="for transactions only"):
         simulate(reserve)
@@ -192,7 +192,7 @@ def test_a_transaction_in_which_a_call_failed_is_not_committed() -> None:
         async with rpcfw.connect(URLS["coordinator"]) as asked:
             transaction = Transactions(asked.stub(Coordinator))
             async with rpcfw.connect(URLS["stock"], middleware=[transaction.enlist]) as client:
-                stock = client.stub(SHOPS["tcc-legacy"].Stock)
+                stock = client.stub(SHOPS["tcc-coordinated"].Stock)
                 with pytest.raises(Aborted, match="SoldOut"):
                     async with transaction("tcc"):
                         await stock.reserve("tea", 1)
@@ -235,8 +235,8 @@ def test_a_branch_that_fails_again_and_again_waits_for_an_operator(monkeypatch: 
         async with rpcfw.connect(URLS["orders"]) as client, rpcfw.connect(URLS["coordinator"]) as asked:
             coordinator = asked.stub(Coordinator)
             with monkeypatch.context() as patch:
-                patch.setattr(SHOPS["tcc-legacy"].Stock, "take", fail)
-                number = await client.stub(SHOPS["tcc-legacy"].Orders).place_order("ada", "tea", 2)
+                patch.setattr(SHOPS["tcc-coordinated"].Stock, "take", fail)
+                number = await client.stub(SHOPS["tcc-coordinated"].Orders).place_order("ada", "tea", 2)
                 world.told.bought.add(number)
                 await asyncio.sleep(60.0)
                 status = await coordinator.status(number)
@@ -255,12 +255,14 @@ def test_a_branch_that_fails_again_and_again_waits_for_an_operator(monkeypatch: 
 
 
 def test_a_caller_whose_deadline_has_passed_can_ask_for_the_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
-    shop = SHOPS["tcc-legacy"]
+    shop = SHOPS["tcc-coordinated"]
 
     async def buy(simulation: Simulation) -> None:
         world = World(simulation)
         async with (
-            rpcfw.connect(URLS["orders"], middleware=[identified("tcc-legacy")], timeout_s=2.0) as client,
+            rpcfw.connect(
+                URLS["orders"], middleware=[identified("tcc-coordinated")], timeout_s=2.0
+            ) as client,
             rpcfw.connect(URLS["coordinator"]) as asked,
         ):
             orders, coordinator = client.stub(shop.Orders), asked.stub(Coordinator)
@@ -279,11 +281,11 @@ def test_a_caller_whose_deadline_has_passed_can_ask_for_the_outcome(monkeypatch:
             again = rpcfw.with_options(orders, metadata={ID: number})
             with pytest.raises(OutcomeUnknown):  # the same order, which is not placed twice
                 await again.place_order("ada", "tea", 2)
-            never = new_gid("tcc-legacy")
+            never = new_gid("tcc-coordinated")
             assert await coordinator.outcome(never) == "aborted"
             with pytest.raises(OutcomeUnknown):  # it has come too late
                 await rpcfw.with_options(orders, metadata={ID: never}).place_order("ada", "tea", 2)
-            with pytest.raises(rpcfw.RpcError, match=r"does not begin .* call new_gid\('tcc-legacy'\)"):
+            with pytest.raises(rpcfw.RpcError, match=r"does not begin .* call new_gid\('tcc-coordinated'\)"):
                 await rpcfw.with_options(orders, metadata={ID: "mine"}).place_order("ada", "tea", 2)
         world.told.bought.add(number)
         await world.settle()

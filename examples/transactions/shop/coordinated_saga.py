@@ -1,4 +1,4 @@
-"""The `saga` shop on the example coordinator. It also finishes the sagas in the logs of release 0.2."""
+"""The `saga` shop on the example coordinator."""
 
 from __future__ import annotations
 

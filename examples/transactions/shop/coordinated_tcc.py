@@ -1,4 +1,4 @@
-"""The `tcc` shop on the example coordinator. It also finishes the reservations in the logs of release 0.2."""
+"""The `tcc` shop on the example coordinator."""
 
 from __future__ import annotations
 
