@@ -11,7 +11,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 DIST = ROOT / "dist"
-PACKAGES = {"rpcfw", "rpcfw_codegen", "pytest_rpcfw", "rpcfw_raft"}
+PACKAGES = {"rpcfw", "rpcfw_codegen", "pytest_rpcfw"}
 
 
 def run(*arguments: str, **environment: str) -> None:

@@ -63,7 +63,7 @@ block output client.py >client.expected
 start=$SECONDS
 venv/bin/python -m pip install --quiet "$1"
 PATH=$folder/venv/bin:$PATH
-python -c 'import rpcfw_codegen, rpcfw_raft'
+python -c 'import rpcfw_codegen'
 
 deadline=$((SECONDS + HANG_S))
 rpcfw run app.py >server.log 2>&1 &

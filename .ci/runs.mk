@@ -54,7 +54,7 @@ faults-idempotency: servers env-test ## duplicate calls with 10,000 keys to work
 	@$(RUN) tests.faults.idempotency $(ARGS)
 faults-consensus: env-test ## kill, stop and partition a replicated store (ROUNDS=50; HISTORY=out.jsonl saves the history; ARGS=--decorated tests @replicated)
 	@$(RUN) tests.faults.consensus --rounds $(or $(ROUNDS),50) $(if $(HISTORY),--history $(HISTORY)) $(ARGS)
-faults-upgrade: env-test ## restart the members of a @replicated service under load (ARGS='--upgrade-from 19664b71' upgrades from that release and rolls back)
+faults-upgrade: env-test ## restart the members of a @replicated service under load (ARGS='--upgrade-from eedcc5f3' upgrades from that release and rolls back)
 	@$(RUN) tests.faults.upgrade $(ARGS)
 faults-transactions: env-test ## kill the shop's servers at each crash point (ROUNDS=3)
 	@$(RUN) tests.faults.transactions --rounds $(or $(ROUNDS),3) $(ARGS)

@@ -13,7 +13,6 @@ from unittest import mock
 import pytest
 
 import rpcfw
-from rpcfw import _aliases
 from tests.test_layout import MODULES, ROOT
 
 PUBLIC = [name for name in MODULES if "._" not in name]
@@ -98,18 +97,8 @@ rpcfw.serve
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
-def test_threads_import_current_and_old_paths_at_once(seed):
-    old = [
-        name for name in _aliases.MODULES if name.count(".") < 2 and name not in ("rpcfw.cli", "rpcfw.wire")
-    ]
-    old.remove("rpcfw.cluster")  # like the two above, it exports no names
-    nested = [
-        "rpcfw.cluster.options",
-        "rpcfw.wire.handshake",
-        "rpcfw.interface.declare",
-        "rpcfw_raft.core.node",
-    ]
-    run(THREADS, str(seed), *PACKAGES, *old, *nested)
+def test_threads_import_the_packages_at_once(seed):
+    run(THREADS, str(seed), *PACKAGES)
 
 
 @pytest.mark.slow
@@ -126,26 +115,8 @@ def check(event, arguments):
     if event == "import" and (package := arguments[0].rpartition(".")[0]) in ("asyncio", "msgspec", "rpcfw"):
         assert package in sys.modules, arguments[0]
 sys.addaudithook(check)
-import rpcfw_raft
+import rpcfw; rpcfw.raft
 """)
-
-
-def test_finding_an_old_path_imports_nothing():
-    # Python holds its global import lock meanwhile, so waiting for another thread's import would hang.
-    run("""
-import sys, rpcfw
-before = {*sys.modules}
-assert sys.meta_path[-1].find_spec("rpcfw_raft.core.node")
-assert {*sys.modules} == before
-""")
-
-
-@pytest.mark.parametrize("old", ["rpcfw.server", "rpcfw.interface"])
-def test_an_old_module_is_usable_as_soon_as_other_threads_can_see_it(old):
-    module = importlib.util.module_from_spec(_aliases._AliasImporter().find_spec(old))
-    assert module.__all__
-    assert all(hasattr(module, name) for name in module.__all__)
-    assert hasattr(module, "__path__") == (old == "rpcfw.interface")
 
 
 PATCHED = """
@@ -177,7 +148,7 @@ assert not twice, twice
 @pytest.mark.parametrize(
     ("before", "inside", "after"),
     [
-        ("", "rpcfw.serve", "import rpcfw.auth, rpcfw.server"),
+        ("", "rpcfw.serve", "import rpcfw.auth, rpcfw.blocking"),
         ("", "import rpcfw.errors; rpcfw.serve", "import msgpack, rpcfw.errors"),
         ("", "import rpcfw.errors", "import rpcfw.errors"),
         ("import resource", "asyncio.run(call(False))", "asyncio.run(call(True))"),

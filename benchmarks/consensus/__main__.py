@@ -56,10 +56,10 @@ class Subject:
     has_folder: bool = False
 
 
-SYNCED = Subject("rpcfw_raft", "ours", "tcp://", has_folder=True)
-UNSYNCED = Subject("rpcfw_raft, no fsync", "ours", "tcp://", ("--no-sync",), has_folder=True)
-TWO_TRIPS = Subject("rpcfw_raft, two trips", "ours", "tcp://", ("--two-trips",), has_folder=True)
-DECORATED = Subject("rpcfw_raft, decorated", "ours", "tcp://", ("--decorated",), has_folder=True)
+SYNCED = Subject("rpcfw.raft", "ours", "tcp://", has_folder=True)
+UNSYNCED = Subject("rpcfw.raft, no fsync", "ours", "tcp://", ("--no-sync",), has_folder=True)
+TWO_TRIPS = Subject("rpcfw.raft, two trips", "ours", "tcp://", ("--two-trips",), has_folder=True)
+DECORATED = Subject("rpcfw.raft, decorated", "ours", "tcp://", ("--decorated",), has_folder=True)
 PEER = Subject("PySyncObj, no disk", "on_pysyncobj")
 TUNED_PEER = Subject("PySyncObj tuned, no disk", "on_pysyncobj", flags=("--tuned",))
 

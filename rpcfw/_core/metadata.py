@@ -119,8 +119,8 @@ def pack_metadata(metadata: Metadata) -> bytes:
             )
     if has_exact_types:  # msgspec is faster, but rejects subclasses
         return _encode(metadata) if metadata else b""
-    # A repeated key is written once for each value, and then once more with the combined value, because older releases
-    # only keep the last entry of each key.
+    # A repeated key is written once for each value, and then once more with the combined value, because the wire
+    # format lets a reader keep only the last entry of each key.
     if parts:
         return bytes(msgpack.Packer().pack_map_pairs([*parts, *metadata.items()]))
     return bytes(msgpack.packb(dict(metadata))) if metadata else b""

@@ -143,7 +143,7 @@ class Outbox:
 
     def _statements(self, id: str, topic: Topic[T], message: T, key: str | None) -> list[_Statement]:
         """Validate a message, and return the statements that store it."""
-        # Store secrets unmasked, skip serializers, and keep unions readable for release 0.4.0. See `plan_of`.
+        # Store secrets unmasked, skip serializers, and leave the members of unions unnamed, as format 1 does.
         plan = plan_of(topic.type, reveal=True, stored=True, names_members=False)
         try:
             body = joined(plan.encode(message))

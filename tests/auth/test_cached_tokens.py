@@ -37,7 +37,7 @@ async def name_caller(call):
 
 
 async def outcome_of(handler, method, metadata):
-    call = rpcfw.Call(METHODS[method], (), exchange=types.SimpleNamespace()).with_metadata(metadata)
+    call = rpcfw.Call(METHODS[method], (), server_context=types.SimpleNamespace()).with_metadata(metadata)
     try:
         return await handler(call)
     except rpcfw.RpcError as error:
@@ -121,7 +121,7 @@ async def test_a_public_method_accepts_invalid_metadata_each_time():
     handler = Login(JwtTokens(SECRETS[0], **RULES))(name_caller)
     for _ in range(2):
         call = rpcfw.Call(
-            METHODS["browse"], (), metadata_bytes=b"\x81\xa1n\x01", exchange=types.SimpleNamespace()
+            METHODS["browse"], (), metadata_bytes=b"\x81\xa1n\x01", server_context=types.SimpleNamespace()
         )
         assert not (await handler(call)).name
 

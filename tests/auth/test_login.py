@@ -295,7 +295,9 @@ def test_a_certificate_identifies_its_caller(shown: dict[str, Any], name: str | 
 
     exchange: Any = Exchange()
     method = rpcfw.spec_of(Orders).methods["get"]
-    found = ClientCertificates({"spiffe://shop/cart": ["reader"]})(rpcfw.Call(method, (), exchange=exchange))
+    found = ClientCertificates({"spiffe://shop/cart": ["reader"]})(
+        rpcfw.Call(method, (), server_context=exchange)
+    )
     assert (found and found.name, found and set(found.roles)) == (name, roles)
 
 

@@ -115,7 +115,9 @@ def while_serving(peer: str, metadata: Metadata, do: Callable[[], T]) -> T:
     """Run a function as if inside a handler called by `peer`."""
 
     def inside() -> T:
-        served = Call(METHODS["plain"], (), metadata_bytes=pack_metadata(metadata), exchange=Served(peer))
+        served = Call(
+            METHODS["plain"], (), metadata_bytes=pack_metadata(metadata), server_context=Served(peer)
+        )
         enter_call(served)
         return do()
 

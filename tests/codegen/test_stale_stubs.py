@@ -7,7 +7,6 @@ import pytest
 
 import rpcfw
 import rpcfw.blocking
-import rpcfw_codegen
 from rpcfw.grpc import Grpc
 from rpcfw.middleware import IdempotencyCache
 from tests.released.releases import RELEASES
@@ -137,14 +136,3 @@ def test_a_removed_class_names_the_generator(project):
         stale(project, before.replace("Size", "Cup"), before)
     with pytest.raises(AttributeError, match="rpcfw gen"):
         stale(project, before.replace("SMALL", "TINY"), before)
-
-
-def test_a_package_without_that_advice_is_up_to_date(project):
-    stale(project, BEFORE)
-    package = project.root / "stubs/__init__.py"
-    earlier, count = re.subn(r"(?s)try:\n +(.*)except.*raise\n", r"\1", package.read_text())
-    assert count == 1
-    package.write_text(earlier)
-    assert rpcfw_codegen.stale(project.files("contract", "stubs")) == []
-    package.write_text(earlier.replace("OrdersStub", "CartStub"))
-    assert rpcfw_codegen.stale(project.files("contract", "stubs")) != []

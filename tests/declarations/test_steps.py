@@ -5,6 +5,7 @@ import contextlib
 import hashlib
 import itertools
 import sqlite3
+import time
 
 import httpx
 import pydantic
@@ -566,7 +567,8 @@ SENDERS = {
 }
 
 
-async def test_an_inbox_keeps_the_messages_of_its_senders_apart(transactions):
+@pytest.mark.parametrize("id_prefix", ["", f"{time.time_ns() // 10**6:012x}"], ids=["random", "uuid7"])
+async def test_an_inbox_keeps_the_messages_of_its_senders_apart(transactions, id_prefix):
     vouchers, numbers = Vouchers(), itertools.count()
     server = transactions.serve(vouchers, middleware=[Login(StaticTokens(SENDERS))])
     async with server, rpcfw.connect(server.endpoint) as client:
@@ -576,7 +578,7 @@ async def test_an_inbox_keeps_the_messages_of_its_senders_apart(transactions):
             return getattr(client.stub(Vouchers).with_options(metadata=metadata), method)(code)
 
         for second, method, code in itertools.product([*SENDERS, "guest"], ["claim", "note"], "ab"):
-            id = hashlib.md5(bytes(next(numbers))).hexdigest()
+            id = (id_prefix + hashlib.md5(bytes(next(numbers))).hexdigest())[:32]
             result = await send("ada", method, "a")
             if second in ("ada", "ada-by-gateway", "consumer") or (method, code) == ("note", "a"):
                 assert await send(second, method, code) == result
@@ -586,21 +588,18 @@ async def test_an_inbox_keeps_the_messages_of_its_senders_apart(transactions):
     assert vouchers.claims == ["a"] * next(numbers)
 
 
-@pytest.mark.parametrize("relay", ["current", "release 0.3.0"])
-async def test_another_relay_can_repeat_a_delivery(transactions, relay):
+async def test_another_relay_can_repeat_a_delivery(transactions):
     vouchers, results, topic = Vouchers(), [], tx.Topic("claims", str)
     stub = transactions.stub(Vouchers)
 
     async def sink(code):
-        target, id = (stub, code) if relay == "current" else (plain, f"{tx.current().id}-{code}")
         for token in ("ada", "bob"):
-            metadata = {"message-id": id, "authorization": f"Bearer {token}"}
-            results.append(await target.with_options(metadata=metadata).claim(code))
+            metadata = {"message-id": code, "authorization": f"Bearer {token}"}
+            results.append(await stub.with_options(metadata=metadata).claim(code))
 
     transactions.route(topic, sink)
     server = transactions.serve(vouchers, middleware=[Login(StaticTokens(SENDERS))])
-    async with server, rpcfw.connect(server.endpoint) as client:
-        plain = client.stub(Vouchers)
+    async with server:
         async with transactions.begin() as db:
             await transactions.send(db, topic, "a")
         await transactions.wait_idle(20)

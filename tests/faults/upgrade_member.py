@@ -41,7 +41,7 @@ class Ledger:
         return position
 
     async def sign(self, token: int) -> dict[str, Any]:
-        """Return a value that rpcfw 0.5 encodes differently."""
+        """Return a value whose checksum has an encoding revision."""
         return {"signer": Signer(note="private", token=token)}
 
     @rpcfw.raft.reads

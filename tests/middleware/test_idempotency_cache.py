@@ -399,7 +399,7 @@ async def test_a_run_continues_while_any_caller_waits_for_it() -> None:
 async def test_a_run_continues_for_a_retry_if_only_the_connection_was_lost() -> None:
     fleet, link = Fleet(a=answers("A", 3.0)), Link()
     handler = IdempotencyCache()(fleet)
-    first = asyncio.ensure_future(handler(keyed("k", exchange=link)))
+    first = asyncio.ensure_future(handler(keyed("k", server_context=link)))
     await asyncio.sleep(1)
     link.orphaned = True
     first.cancel()
@@ -415,7 +415,7 @@ async def test_a_run_continues_for_a_retry_if_only_the_connection_was_lost() -> 
 @virtual_time
 async def test_a_run_without_a_connection_ends_at_its_deadline() -> None:
     fleet, link = Fleet(a=hangs), Link()
-    first = asyncio.ensure_future(IdempotencyCache()(fleet)(keyed("k", exchange=link, timeout_s=5.0)))
+    first = asyncio.ensure_future(IdempotencyCache()(fleet)(keyed("k", server_context=link, timeout_s=5.0)))
     await asyncio.sleep(1)
     link.orphaned = True
     first.cancel()
@@ -428,7 +428,7 @@ def test_a_forced_cancellation_ends_a_run_without_a_connection(at_once: bool) ->
     @virtual_time
     async def scenario() -> None:
         fleet, link = Fleet(a=hangs), Link()
-        first = asyncio.ensure_future(IdempotencyCache()(fleet)(keyed("k", exchange=link)))
+        first = asyncio.ensure_future(IdempotencyCache()(fleet)(keyed("k", server_context=link)))
         await asyncio.sleep(1)
         link.orphaned = True
         first.cancel()

@@ -139,7 +139,7 @@ class Boot:
         deadline = asyncio.get_running_loop().time() + left_s
         try:
             return await self.handler(
-                Call(call.method, call.arguments, deadline, call.metadata_bytes, exchange=exchange)
+                Call(call.method, call.arguments, deadline, call.metadata_bytes, server_context=exchange)
             )
         except RpcError as error:
             error.executed, error.origin = True, Origin.REMOTE  # like any error from a handler

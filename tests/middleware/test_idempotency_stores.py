@@ -191,7 +191,7 @@ async def test_background_work_starts_if_the_caller_leaves_while_the_result_is_b
     )
     handler = IdempotencyCache(store=Shelf())(answers("done"))
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(handler(keyed("k", exchange=context)), 0.015)
+        await asyncio.wait_for(handler(keyed("k", server_context=context)), 0.015)
     assert started.is_set()
 
 

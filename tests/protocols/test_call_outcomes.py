@@ -368,7 +368,9 @@ async def test_a_middleware_can_wrap_the_server_context():
             return getattr(self.inner, name)
 
     def forward(handler):
-        return lambda call: handler(msgspec.structs.replace(call, exchange=Forwarded(call.server_context)))
+        return lambda call: handler(
+            msgspec.structs.replace(call, server_context=Forwarded(call.server_context))
+        )
 
     async with rpcfw.serve(Shop(), middleware=[forward]) as server, rpcfw.connect(server.endpoint) as client:
         assert await client.stub(Shop).end("result") == b"ok"

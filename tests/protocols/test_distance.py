@@ -4,13 +4,13 @@ import asyncio
 import copy
 import dataclasses
 import gc
+import json
 from collections.abc import AsyncIterator
 
 import pytest
 
 import rpcfw
 from rpcfw import ConnectionLimits
-from rpcfw._core.limits import has_growing_windows
 from rpcfw.config import Options
 from rpcfw.testing import Conditions
 from tests.protocols.simulated_link import (
@@ -188,16 +188,15 @@ def test_the_budget_is_whole_however_a_stream_ends(scheme, direction):
     on_link(scheme, scenario)
 
 
-def test_only_the_default_window_grows_and_copies_keep_that():
+def test_the_default_window_stays_unset_in_copies_and_in_the_configuration():
     default = ConnectionLimits()
-    copies = dataclasses.replace(default, max_streams=5), copy.deepcopy(default)
-    assert all(map(has_growing_windows, [default, *copies]))
-    for given, grows in [({"max_streams": 5}, True), ({"window_bytes": 256 * KIB}, False)]:
+    saved = ConnectionLimits(**json.loads(json.dumps(dataclasses.asdict(default))))
+    copies = dataclasses.replace(default, max_streams=5), copy.deepcopy(default), saved
+    assert [each.window_bytes for each in copies] == [None] * 3
+    for given in ({"max_streams": 5}, {"window_bytes": 256 * KIB}):
         configured = Options(server={"limits": {"connection": given}}).server.limits.build()
-        assert has_growing_windows(configured.connection) == grows
-    assert default.window_bytes == FIXED.window_bytes
-    assert not has_growing_windows(FIXED)
-    assert not has_growing_windows(dataclasses.replace(default, window_bytes=256 * KIB))
+        assert configured.connection.window_bytes == given.get("window_bytes")
+    assert default.initial_window_bytes == FIXED.window_bytes
 
 
 @both_protocols

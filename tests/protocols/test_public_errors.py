@@ -8,6 +8,7 @@ import pytest
 
 import rpcfw
 from rpcfw import http
+from rpcfw._core.codec.limits.bounds import LIMITS
 from rpcfw.auth import BearerToken, Login, StaticTokens
 from rpcfw.grpc import Grpc
 from rpcfw.mcp import Mcp, tool
@@ -141,9 +142,9 @@ async def test_the_application_s_own_message_is_sent(protocol):
 
 
 @PUBLIC
-async def test_the_advice_about_a_limit_goes_to_the_log(protocol, caplog):
+async def test_the_advice_about_a_limit_goes_to_the_log(protocol, caplog, monkeypatch):
     caplog.set_level(logging.INFO, "rpcfw")
-    rpcfw.set_message_limits(max_decoded_bytes=64 << 20)
+    monkeypatch.setattr(LIMITS, "max_decoded_bytes", 64 << 20)
     async with serve() as server:
         text = await public_text(server, protocol, "count", {"rows": [{}] * 30_000})
     assert "too much memory" in text

@@ -19,11 +19,10 @@ import pytest
 import rpcfw
 from rpcfw.raft import Diverged
 from rpcfw.raft.services.ledger import UNKNOWN
-from rpcfw.raft.services.revisions import EarlierChecksums
-from rpcfw.raft.services.roster import Roster
+from rpcfw.raft.services.revisions import REVISED, EarlierChecksums
 from rpcfw.raft.services.state_machine import RecordChecksums, ServiceMachine
 from tests.raft.test_replicated_deploys import simulated
-from tests.raft.value_kinds import KINDS, PRIVATE, PrivateModel, checksums_of, machine_after
+from tests.raft.value_kinds import KINDS, PRIVATE, PrivateModel, checksums_of, logged_without, machine_after
 
 RELEASED = json.loads(Path(__file__).with_name("checksums.json").read_text())
 CURRENT = RELEASED.pop("current")
@@ -112,13 +111,10 @@ class Prices:
         return self.count
 
 
-def test_checksums_are_only_adapted_while_a_member_runs_an_earlier_release() -> None:
-    own = Roster.own.fget
-    released = property(lambda roster: dataclasses.replace(own(roster), revision=1))
-
+def test_only_the_checksums_of_entries_without_the_note_are_adapted() -> None:
     @simulated(3)
     async def play(cluster):
-        with mock.patch.object(Roster, "own", released):
+        with logged_without(REVISED):
             await cluster.deploy(Prices)
             await cluster.call("price")
         await asyncio.sleep(1.5)

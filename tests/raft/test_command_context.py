@@ -1,10 +1,8 @@
 """The time, the random numbers and the access rules of a command."""
 
 import asyncio
-import dataclasses
 import datetime
 import functools
-from unittest import mock
 
 import pytest
 
@@ -12,9 +10,10 @@ import rpcfw
 from rpcfw import raft
 from rpcfw.auth import BearerToken, Login, StaticTokens, hash_token, requires
 from rpcfw.raft.services.clock import LogClock
-from rpcfw.raft.services.roster import Roster
+from rpcfw.raft.services.command_context import CHECKS_RULES
 from rpcfw.raft.services.state_machine import ServiceMachine
 from tests.raft.test_replicated_deploys import simulated
+from tests.raft.value_kinds import logged_without
 
 NOON = datetime.datetime(2030, 1, 1, 12, tzinfo=datetime.UTC)
 
@@ -95,14 +94,12 @@ TOKENS = {
 }
 
 
-def test_rules_of_called_functions_apply_once_every_member_enforces_them(caplog):
-    own = Roster.own.fget
-    released = property(lambda roster: dataclasses.replace(own(roster), revision=0))
+def test_rules_of_called_functions_apply_to_new_entries_but_not_to_stored_ones_without_the_note():
     connect = functools.partial(rpcfw.connect, middleware=[BearerToken("m")])
 
     @simulated(3, middleware=[Login(StaticTokens(TOKENS))], connect=connect)
     async def play(cluster):
-        with mock.patch.object(Roster, "own", released):
+        with logged_without(CHECKS_RULES):
             await cluster.deploy(Till)
             await cluster.call("discount", True)
         await asyncio.sleep(1.5)
@@ -114,4 +111,3 @@ def test_rules_of_called_functions_apply_once_every_member_enforces_them(caplog)
         assert await cluster.view() == 13
 
     play()
-    assert "upgrade all members" in caplog.text

@@ -8,9 +8,8 @@ import pytest
 
 import rpcfw
 from rpcfw.raft import Member, Peer, restore
-from rpcfw.raft.admission import Admission
+from rpcfw.raft.admission import METADATA_KEY
 from rpcfw.raft.core import HardState, Heartbeat
-from rpcfw.raft.identity import Identity
 from rpcfw.raft.records import JournalDamaged, decode
 from rpcfw.storage import FileStorage
 from rpcfw.testing import DiskConditions, SimStorage, simulate
@@ -49,33 +48,6 @@ def ids(cluster):
 
 def errors(caplog, text):
     return [r for r in caplog.records if r.levelno == logging.ERROR and text in r.getMessage()]
-
-
-@pytest.fixture
-def released(monkeypatch):
-    """The addresses of members that behave like release 0.2.0: they neither send nor check an identity."""
-    addresses = set()
-
-    async def nothing():
-        pass
-
-    def patch(name, result):
-        method = getattr(Admission, name)
-        monkeypatch.setattr(
-            Admission,
-            name,
-            lambda self, *args: result() if self._node.id in addresses else method(self, *args),
-        )
-
-    patch("token", str)
-    patch("reply_token", str)
-    patch("check_request", nothing)
-    patch("accepts_reply", lambda: True)
-    monkeypatch.setattr(
-        "rpcfw.raft.identity.Identity.lead",
-        lambda self, lead=Identity.lead: self._node.id in addresses or lead(self),
-    )
-    return addresses
 
 
 @pytest.mark.slow
@@ -194,9 +166,16 @@ def test_a_stray_heartbeat_does_not_stop_a_follower():
         follower, other = await cluster.followers()
         term = cluster.members[follower].status.term
         async with rpcfw.connect(address(follower)) as client:
-            for sender, its_term, why in (("n9", term + 5, "not a member"), (other, term, "claims to be")):
+            admission = cluster.members[other]._admission
+            without_id = admission._identity.claim._replace(cluster="", final=False, has_log=False)
+            for sender, its_term, token, why in (
+                ("n9", term + 5, "", "its token is invalid"),
+                (other, term, "", "its token is invalid"),
+                (other, term, admission._encode(address(follower), without_id), "claims to be"),
+            ):
+                peer = client.stub(Peer).with_options(metadata={METADATA_KEY: token})
                 with pytest.raises(rpcfw.RpcError, match=why):
-                    await client.stub(Peer).heartbeat(Heartbeat(its_term, address(sender), 0, 1))
+                    await peer.heartbeat(Heartbeat(its_term, address(sender), 0, 1))
         await add(cluster, "b")
         assert (cluster.machines[follower].words, cluster.members[follower].status.term) == (["a", "b"], term)
 
@@ -204,26 +183,20 @@ def test_a_stray_heartbeat_does_not_stop_a_follower():
 
 
 @pytest.mark.slow
-def test_a_rolling_upgrade_assigns_an_id_and_a_member_can_be_rolled_back(released, caplog):
+def test_folders_without_an_id_get_one(caplog):
     async def scenario(simulation):
-        released.update(map(address, NAMES))
         cluster = Cluster(simulation)
         await add(cluster, "old")
-        assert not any("identity.json" in folder(simulation, name) for name in NAMES)
         for name in NAMES:
-            assert ids(cluster) == {None}
-            released.remove(address(name))
-            restart(simulation, name)
-            await asyncio.sleep(0.8)
-            await cluster.members[await cluster.leader()].transfer(address(name))
-            await add(cluster, name)
+            files = folder(simulation, name)
+            del files["identity.json"]
+            restart(simulation, name, files)
+        await add(cluster, "new")
+        await asyncio.sleep(0.8)
         (found,) = ids(cluster)
         stored = json.loads(folder(simulation, "n1")["identity.json"])
         assert stored == {"member": address("n1"), "cluster": found, "final": True, "format": 1}
-        released.add(address("n1"))
-        await cluster.members[await cluster.leader()].transfer(address("n1"))
-        await add(cluster, "back")
-        assert [machine.words for machine in cluster.machines.values()] == [["old", *NAMES, "back"]] * 3
+        assert [machine.words for machine in cluster.machines.values()] == [["old", "new"]] * 3
 
     simulate(scenario)
     assert not errors(caplog, "rejected")

@@ -8,6 +8,7 @@ import pytest
 import rpcfw
 from rpcfw.auth import BearerToken, Login, StaticTokens, hash_token, requires
 from rpcfw.raft import Member, Peer, UnknownCommand
+from rpcfw.raft.admission import METADATA_KEY
 from rpcfw.raft.core import AppendEntries, Entry, LogDamaged, Options, RequestVote, TimeoutNow
 from rpcfw.testing import DiskConditions, simulate
 from tests.raft.members import Cluster, Words, WordService, address
@@ -400,15 +401,15 @@ def test_a_new_cluster_begins_when_all_its_voters_are_there():
 def test_an_invalid_term_is_rejected():
     async def scenario(simulation):
         cluster = Cluster(simulation)
-        async with cluster.client() as client:
+        async with cluster.client() as client, rpcfw.connect(address("n2")) as direct:
             await client.stub(WordService).add("a")
+            token = cluster.members["n1"]._admission.token(address("n2"))
+            peer = direct.stub(Peer).with_options(metadata={METADATA_KEY: token})
             for term in (2**64 - 1, 2**40):
                 with pytest.raises(
                     rpcfw.RpcError, match=f"term {term}: too far ahead of tcp://n.:7000's current term 1"
                 ):
-                    await client.stub(Peer).request_vote(
-                        RequestVote(term, "tcp://n1:7000", 9, term, transfer=True)
-                    )
+                    await peer.request_vote(RequestVote(term, "tcp://n1:7000", 9, term, transfer=True))
             assert await client.stub(WordService).add("b") == 2
 
     simulate(scenario)

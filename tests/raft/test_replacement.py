@@ -1,7 +1,6 @@
 """Members that restart with an empty disk."""
 
 import asyncio
-import contextlib
 import random
 from unittest import mock
 
@@ -11,7 +10,6 @@ from rpcfw._cli.commands.raft import _error_of
 from rpcfw.health import Status
 from rpcfw.raft.core import Entry, HardState, Node, Stored, VoteReply
 from rpcfw.raft.core.leadership import Leadership
-from rpcfw.raft.driver import Driver
 from rpcfw.testing import simulate
 from tests.raft.members import Cluster, address
 
@@ -33,8 +31,8 @@ async def founded(simulation, **options):
     return cluster, leader, await cluster.followers()
 
 
-def leaders_of_release_0_5():
-    """Keep the membership out of the log."""
+def membership_outside_the_log():
+    """Keep the membership out of the log, as in some stored folders."""
     append = Leadership._append
     return mock.patch.object(Leadership, "_append", lambda self, data=None, **_: append(self, data))
 
@@ -53,10 +51,9 @@ def test_emptied_members_learn_the_voters_and_can_lead(voters):
     simulate(scenario)
 
 
-@pytest.mark.parametrize("are_followers_upgraded", [True, False])
-def test_the_next_leader_repairs_members_that_lack_the_voters(are_followers_upgraded):
+def test_the_next_leader_repairs_members_that_lack_the_voters():
     async def scenario(simulation):
-        with leaders_of_release_0_5():
+        with membership_outside_the_log():
             cluster, leader, followers = await founded(simulation)
             for name in followers:
                 await replace_disk(cluster, name)
@@ -65,12 +62,9 @@ def test_the_next_leader_repairs_members_that_lack_the_voters(are_followers_upgr
                 await simulation.hosts[name].call(member._running.snapshots.compact)
                 assert member._driver.removed_at(address(leader)) == 0
                 assert "does not know the voters" in _error_of(member.status)
-        with contextlib.ExitStack() as stack:
-            if not are_followers_upgraded:
-                stack.enter_context(mock.patch.object(Driver, "removed_at", return_value=2))
-            simulation.hosts[leader].crash()
-            simulation.hosts[leader].run(cluster.program(leader, cluster.addresses))
-            await asyncio.sleep(1)
+        simulation.hosts[leader].crash()
+        simulation.hosts[leader].run(cluster.program(leader, cluster.addresses))
+        await asyncio.sleep(1)
         assert cluster.members[leader].status.role == "leader"
         for member in cluster.members.values():
             assert [*member.status.voters] == cluster.addresses

@@ -322,7 +322,7 @@ async def test_a_reused_key_is_rejected_without_changing_the_compared_state(tmp_
             machine.load(machine.save())
             with pytest.raises(rpcfw.RpcError, match=r"INVALID_ARGUMENT.*already used"):
                 await counter.add(Step(2))
-        for entry in entries:  # rpcfw 0.3 ignores the digests
+        for entry in entries:  # digests do not affect the state
             *command, _ = msgspec.msgpack.decode(entry[HEADER.size :])
             older.apply(entry[: HEADER.size] + msgspec.msgpack.encode((*command, [])))
         assert (older.instance.count, older.outcomes.stored) == (4, machine.outcomes.stored)
@@ -338,9 +338,11 @@ async def test_a_reused_key_is_rejected_without_changing_the_compared_state(tmp_
 async def test_the_leader_rejects_a_forwarded_command_that_would_stop_it(tmp_path):
     async with cluster(tmp_path, size=1) as servers, rpcfw.connect(*servers) as client:
         await client.stub(Seats).add()
+        ((address, server),) = servers.items()
+        token = replica_of(server)._member._admission.token(address)
         for arguments in MISMATCHED:
             with pytest.raises(rpcfw.RpcError) as raised:
-                await client.stub(Replica).propose(command_with(arguments))
+                await client.stub(Replica).propose(command_with(arguments), token)
             assert raised.value.code is rpcfw.Code.INVALID_ARGUMENT
         assert await client.stub(Seats).add() == 2
 
@@ -438,7 +440,7 @@ def test_an_access_rule_on_a_helper_method_is_rejected(bind):
         raft.replicated(rpcfw.service(type("Derived", (Guarded,), {})))
 
 
-def test_an_access_rule_that_an_entry_of_an_earlier_release_skips_is_reported_once(caplog):
+def test_a_stored_entry_without_the_note_skips_the_rules_of_called_functions():
     @requires("clerk")
     def clear():
         return 1
@@ -450,7 +452,6 @@ def test_an_access_rule_that_an_entry_of_an_earlier_release_skips_is_reported_on
             return clear()
 
     assert [run(ServiceMachine(Guarded), "touch") for _ in range(2)] == [1, 1]
-    assert caplog.text.count("move the rule to the commands") == 1
 
 
 async def test_no_member_runs_a_command_in_the_context_of_a_caller(tmp_path):

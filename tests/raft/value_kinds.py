@@ -13,12 +13,15 @@ from collections.abc import Iterable
 from decimal import Decimal
 from fractions import Fraction
 from typing import Annotated, Any, Literal, NamedTuple
+from unittest import mock
 
 import msgspec
 import pydantic
 from typing_extensions import TypedDict
 
 import rpcfw.raft
+from rpcfw.raft.services.arguments import with_note
+from rpcfw.raft.services.revisions import REVISED
 from rpcfw.raft.services.state_machine import CompareState, ServiceMachine
 
 
@@ -149,7 +152,16 @@ KINDS: dict[str, tuple[Any, Any]] = {
 }
 
 
-def machine_after(declared: Any, value: Any, **options: bool) -> ServiceMachine:
+def logged_without(omitted: str) -> Any:
+    """Return a context in which leaders leave a note out, as it is missing from some stored logs."""
+
+    def add(notes: list[str], note: str) -> list[str]:
+        return notes if note == omitted else with_note(notes, note)
+
+    return mock.patch("rpcfw.raft.services.state_machine.with_note", add)
+
+
+def machine_after(declared: Any, value: Any, *, is_revised: bool = True) -> ServiceMachine:
     """Return a machine that has stored and returned a value, and then compared its state."""
 
     @rpcfw.raft.replicated
@@ -162,7 +174,8 @@ def machine_after(declared: Any, value: Any, **options: bool) -> ServiceMachine:
             return value
 
     machine = ServiceMachine(Kinds)
-    machine.apply(machine.entry(("add", b"\x80", b"", 0.0, []), seed=0, **options))
+    with logged_without("" if is_revised else REVISED):
+        machine.apply(machine.entry(("add", b"\x80", b"", 0.0, []), seed=0))
     columns = [*machine.attributes.columns("values")]
     machine.apply(machine.control_entry(CompareState("values", 0, 1, True, columns, [])))
     return machine

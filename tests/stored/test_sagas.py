@@ -1,10 +1,7 @@
 """The state of a saga in `rpcfw_transactions`. Never regenerate these samples. Add one for each new format."""
 
-import msgspec
-
 from rpcfw.transactions import AbortReason
-from rpcfw.transactions._log import _decode, _encode
-from rpcfw.transactions.coordinator.machine import State
+from rpcfw.transactions._log import _decode
 
 WITHOUT_REASON = (
     '{"gid":"a","timeout_s":30.0,"action":"undo","outcome":"aborted","branches":[],"owner":"b","attempt":2}'
@@ -15,17 +12,6 @@ WITH_REASON = (
 )
 
 
-class ReleasedState(State, frozen=True):
-    """The class that release 0.5.0 decodes."""
-
-    attempt: int = 1
-
-
 def test_a_state_is_read_with_and_without_its_abort_reason() -> None:
     assert _decode(1, WITHOUT_REASON).abort_reason is None
     assert _decode(1, WITH_REASON).abort_reason == AbortReason("Shop/pay", "NOT_FOUND", "no café")
-
-
-def test_an_earlier_release_only_loses_the_abort_reason() -> None:
-    read = msgspec.json.decode(_encode(_decode(1, WITH_REASON)), type=ReleasedState)
-    assert msgspec.json.encode(read).decode() == WITHOUT_REASON

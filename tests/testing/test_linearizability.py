@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from rpcfw.testing._checkers.history import History, Operation
-from rpcfw.testing._checkers.linearizability import Verdict, check_kv, check_linearizable
+from rpcfw.testing._checkers.linearizability import LinearizabilityResult, check_kv, check_linearizable
 from rpcfw.testing._checkers.register import Register
 
 Apply = Callable[[Any, Operation], tuple[Any, Any]]
@@ -181,7 +181,7 @@ def agree_with_the_oracle(
     rng: random.Random,
     call: Callable[[random.Random], tuple[str, list[Any]]],
     apply: Apply,
-    check: Callable[[list[Operation]], Verdict],
+    check: Callable[[list[Operation]], LinearizabilityResult],
 ) -> None:
     good = 0
     for number in range(100):

@@ -492,17 +492,6 @@ def test_it(simulation): pass
         assert run(*options, cwd=tmp_path) == run(*options, plugin="", cwd=tmp_path)
 
 
-@pytest.mark.slow
-def test_the_plugin_keeps_its_original_name_as_an_alias(tmp_path: Path) -> None:
-    (tmp_path / "test_it.py").write_text("""
-import pytest
-
-@pytest.mark.seeds(2)
-async def test_it(simulation): pass
-""")
-    assert "1 passed" in run("--strict-markers", plugin="rpcfw.testing.plugin", cwd=tmp_path)
-
-
 def test_the_pytest_entry_point_is_a_module_outside_rpcfw() -> None:
     """One inside would import all of it at the start of every project's tests."""
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]

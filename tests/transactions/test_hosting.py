@@ -227,7 +227,7 @@ class SlowReply(ReadTimeout): ...
         (BrokenPipeError(), True),
         (SlowReply(), True),
         (ValueError("the job failed with Timeout"), False),
-        (rpcfw.RpcError(rpcfw.Code.UNKNOWN, "Older/charge failed with ConnectError"), True),
+        (rpcfw.RpcError(rpcfw.Code.UNKNOWN, "Other/charge failed with ConnectError"), False),
     ],
 )
 async def test_a_provider_reports_whether_its_error_is_an_outage(file, error, is_outage, caplog):

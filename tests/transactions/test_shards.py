@@ -100,7 +100,7 @@ async def finished(app, id):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ending", ["commit", "abort", "crash", "crash of 0.3.0"])
+@pytest.mark.parametrize("ending", ["commit", "abort", "crash", "crash without destinations"])
 @pytest.mark.parametrize("layout", ["shared", "sharded", "cloned"])
 async def test_random_steps_balance_in_each_database(tmp_path, layout, ending):
     if layout == "cloned":
@@ -119,7 +119,7 @@ async def test_random_steps_balance_in_each_database(tmp_path, layout, ending):
                     if ending != "commit":
                         raise KeyError
         app, _ = coordinator(tmp_path, [b, a])
-        if ending == "crash of 0.3.0":
+        if ending == "crash without destinations":
             await forget_places(app)
         async with app:
             status = await app.wait("order")

@@ -2,8 +2,8 @@
 
 import dataclasses
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Generic, NamedTuple, TypeVar
 
 import httpx
 import msgspec
@@ -14,9 +14,6 @@ from typing_extensions import TypeAliasType, TypedDict
 import rpcfw
 from rpcfw._core.codec import encode_value, plan_of
 from rpcfw._core.hints.variables import substitute
-from rpcfw._core.interface import spec_of
-from rpcfw._protocols.protobuf.layout import ProtoFileBuilder
-from rpcfw._protocols.protobuf.lock import Lock
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 
@@ -179,80 +176,3 @@ def test_a_wrapped_method_of_a_generic_base_causes_no_warning(caplog):
 
     rpcfw.serve(Logged())
     assert caplog.messages == []
-
-
-UNCHANGED = {
-    "variable": (list[T], User),
-    "concrete": (list[Page[User]], User),
-    "same variable": (SameVariable[T], User),
-    "dataclass": (Box[T], User),
-    "untyped items": (Page[Any], User),
-    "untyped interface": (Page[T], Any),
-}
-"""The annotations and values of `T` whose protobuf layout is the same as in 0.5.0."""
-
-
-def users_of(hint, item=User):
-    class Crud(Generic[T]):
-        async def save(self, value: hint) -> None: ...
-
-        async def watch(self) -> AsyncIterator[Box[hint]]:
-            yield
-
-        async def count(self, like: T) -> int: ...
-
-    @rpcfw.service("test.Users")
-    class Users(Crud[item]):
-        pass
-
-    return Users()
-
-
-async def layout_warnings(caplog, service, **options):
-    async with rpcfw.serve(service, protocols=[Grpc(**options)]):
-        return [message for message in caplog.messages if "0.5.0" in message]
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize("name", TYPES)
-async def test_a_layout_that_differs_from_0_5_0_is_reported_at_startup(name, caplog):
-    [warning] = await layout_warnings(caplog, users_of(TYPES[name][0]))
-    assert warning.startswith("test.Users/save, test.Users/watch: ")
-    assert "lock file" in warning
-
-
-@pytest.mark.parametrize("name", UNCHANGED)
-async def test_an_unchanged_layout_is_not_reported(name, caplog):
-    service = users_of(*UNCHANGED[name])
-    assert not await layout_warnings(caplog, service, expose=["test.Users/save", "test.Users/count"])
-
-
-async def test_a_changed_layout_is_found_in_the_argument_of_a_base(caplog):
-    class Store(Generic[Content]):
-        async def save(self, value: Content) -> None: ...
-
-    class Paged(Store[Page[T]], Generic[T]):
-        pass
-
-    @rpcfw.service
-    class Users(Paged[User]):
-        pass
-
-    assert await layout_warnings(caplog, Users())
-
-
-async def test_a_lock_file_silences_the_warning_about_layouts(caplog, monkeypatch, tmp_path):
-    monkeypatch.setitem(globals(), "__file__", str(tmp_path / "users.py"))
-    service = users_of(Page[T])
-    lock = Lock(None, update=True)
-    ProtoFileBuilder("users.proto", ["test.Users"]).add([*spec_of(type(service)).methods.values()], lock)
-    (tmp_path / "users_proto_lock.py").write_text(lock.text())
-    assert not await layout_warnings(caplog, service)
-
-
-async def test_a_changed_layout_is_found_in_the_base_of_a_pydantic_dataclass(caplog):
-    @pydantic.dataclasses.dataclass
-    class UserBox(Box[User]):
-        pass
-
-    assert await layout_warnings(caplog, users_of(UserBox))

@@ -86,16 +86,9 @@ async def join(address: str, servers: Sequence[str], token: str = "") -> None:
     running = [status for status in told if status.voters]
     if not running:
         raise ConnectionError("none of the other servers is reachable: --join requires a running cluster")
-    latest = max(running, key=lambda status: status.term)
     others = ",".join(status.address for status in running)
     async with Store.connect(others, timeout_s=JOIN_S, token=token) as store:
-        try:
-            await store.add_server(address)
-        except rpcfw.RpcError as error:
-            if error.code is not rpcfw.Code.UNIMPLEMENTED:
-                raise
-            # A leader that runs version 0.5 or earlier can only replace the whole list.
-            await store.change_servers([*latest.voters, address])
+        await store.add_server(address)
 
 
 async def run(address: str, servers: Sequence[str], folder: Path, token: str, joins: bool = False) -> None:

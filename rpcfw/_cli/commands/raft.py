@@ -95,7 +95,7 @@ def _error_of(status: Status) -> str:
     if status.is_recovering:
         return "recovering: not ready until it has caught up with a leader"
     if status.applied and not status.voters:
-        return "does not know the voters; upgrade rpcfw on the leader"
+        return "does not know the voters, and learns them from the next leader"
     return ""
 
 

@@ -203,8 +203,8 @@ def plan_of(
         declared: The type.
         reveal: Whether secrets keep their values. Otherwise, they are masked.
         stored: Whether rpcfw stores or copies the value for its own use, so that serializers must not change it.
-        names_members: Whether the members of untagged unions are named. Release 0.4.0 stored such unions in Raft
-            state and in the outbox without names, and must be able to read what later releases store there.
+        names_members: Whether the members of untagged unions are named. The formats of Raft state and of the outbox
+            store such unions without names.
     """
     return _plan(node_of(declared), reveal, reducer_for(stored, names_members, reveal=reveal))
 

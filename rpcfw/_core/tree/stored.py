@@ -43,7 +43,7 @@ def record_of(annotation: object) -> Record | None:
 def stored_fields(record: Record) -> Sequence[Field]:
     """Return the fields of a class. A pydantic dataclass is described like a standard one, without its aliases.
 
-    Release 0.4.0 did not distinguish the two kinds of dataclass, and its stored descriptions must still match.
+    Stored descriptions do not distinguish the two kinds of dataclass, and must still match.
     """
     is_pydantic_dataclass = isinstance(record, PydanticClass) and not isinstance(record, Model)
     if not is_pydantic_dataclass:

@@ -100,8 +100,8 @@ class Direction:
         is_request: Whether the client sends them. Only requests contain the values of secrets.
         is_described: Whether the messages of models say which of their fields are set.
         omits_defaults: Whether an unset field is omitted if its default is built-in data, such as 5 or "a". A receiver
-            without the model would read zero instead of the default, so this is only enabled for the messages that
-            must stay compatible with version 0.3.0.
+            without the model would read zero instead of the default, so this is only enabled for the message that
+            holds a method's arguments.
     """
 
     is_request: bool = False
@@ -525,7 +525,7 @@ def _only_float(is_in_model: bool, value: Any) -> Any:
         )
         if not is_in_model:
             raise TypeError(problem)
-        # This is only a warning, because version 0.3.0 sent such values, and most validators accept a float.
+        # This is only a warning, because most validators accept a float.
         warnings.warn(problem, RuntimeWarning, stacklevel=1)
     return not_none(value)
 

@@ -43,7 +43,7 @@ from rpcfw._core.tree.classes import is_secret_class, is_sent_as_text
 from rpcfw._core.tree.traits import holds_secrets
 
 FORMAT: Final = b"\xc1rk\x01"
-"""The start of a digest. Those of rpcfw 0.3 have no prefix, and the same total length of 16 bytes."""
+"""The start of a digest. Those of format 0 have no prefix, and the same total length of 16 bytes."""
 _TIMES: Final = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes, bytearray, memoryview, uuid.UUID, *_TIMES})
 _SET, _MAP, _LIST = "{}", "{:}", "[]"

@@ -72,9 +72,9 @@ def is_reused(call: Call, digest: bytes, stored: bytes) -> bool:
     if not stored or stored[: len(FORMAT)] == FORMAT:
         return stored not in (b"", digest)
     try:
-        # A digest without the prefix was stored by rpcfw 0.3, which hashed the arguments in this way.
+        # A digest without the prefix has format 0, which hashes the arguments in this way.
         return stored != _digest(msgspec.msgpack.encode(call.arguments, order="deterministic"))
-    except Exception:  # the digest of rpcfw 0.3 is only reproducible for the types that msgspec supports
+    except Exception:  # format 0 is only reproducible for the types that msgspec supports
         return False
 
 

@@ -80,7 +80,7 @@ def encode_outcome(method: MethodSpec, outcome: Outcome) -> bytes:
     fields: dict[str, Any] = {"digest": outcome.digest, "result": outcome.result}
     if outcome.response:
         fields["response"] = outcome.response
-    if outcome.result_for_json:  # release 0.5.0 ignores this key
+    if outcome.result_for_json:
         fields["result_for_json"] = outcome.result_for_json
     error = outcome.error
     try:
@@ -93,7 +93,7 @@ def encode_outcome(method: MethodSpec, outcome: Outcome) -> bytes:
                 error.executed,
                 error.names_nodes,
             )
-            if view := public_view(error):  # release 0.4.0 ignores this key
+            if view := public_view(error):
                 fields["public"] = view._asdict()
         elif error is not None:
             cls = next(cls for cls in type(error).__mro__ if cls in method.raises)

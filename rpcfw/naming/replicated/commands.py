@@ -1,6 +1,6 @@
 """The log commands of a replicated registry. Each command is one change.
 
-Members that run an older rpcfw version also read these commands, so a new field needs a default value. If older members
+Stored logs and members that are not upgraded yet lack a new field, so it needs a default value. If such members
 must not ignore a change, increase `FORMAT`. Every leader records the format in its first command.
 """
 

@@ -84,7 +84,7 @@ class ReplicatedTable(LeaseTable):
     def _reinstate(self, now: float, lease: Lease, key: str) -> None:
         """List a registration again without checking the limits, because all versions must apply `Renew` alike.
 
-        Only leaders up to rpcfw 0.5.0 restore registrations with that command. See `Leader._renew`.
+        Only a stored log can have a `Renew` that restores a registration. See `Leader._renew`.
         """
         self._put(now, lease, *lease.declared[key])
 

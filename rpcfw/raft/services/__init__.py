@@ -12,7 +12,7 @@ These modules ensure that all members derive the same state from the log:
 - A thread saves the state while no entries are applied. For a large one, followers take turns (`saving.py`).
 - A member that cannot derive the state copies it from another (`repair.py`).
 
-Later additions to format 1 are stored where rpcfw 0.3 ignores them:
+Format 1 has no fields of its own for three things, which an entry or a snapshot may also lack:
 
 - The leader's own entries look like expired retries.
 - A command's caller, and whether the command checks access rules, are stored among its defaulted parameters.

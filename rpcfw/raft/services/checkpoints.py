@@ -131,7 +131,7 @@ class Checkpoints:
         # new cluster must not log one before all members have caught up.
         if not (self._machine.applied or self._is_founded):
             return False
-        # A control entry is encoded as an expired retry, which rpcfw 0.3 skips. That requires the name of a command.
+        # A control entry is encoded as an expired retry, which requires the name of a command.
         if not self._machine.commands:
             return False
         # Wait until the previous control entry has been applied.

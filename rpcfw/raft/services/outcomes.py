@@ -28,7 +28,7 @@ class StoredOutcomes:
     Attributes:
         digests: the digest of each command's arguments, if the caller chose or retried its key.
         evicted: the first bytes of evicted keys, in buckets. A set would take ten times as much memory.
-        sizes: the size of a result as rpcfw 0.3 encodes it. Members must count the same sizes to evict alike.
+        sizes: the size that counts for a result, if not its stored size. Members must count alike to evict alike.
         evicted_until: the time of the last evicted outcome.
     """
 

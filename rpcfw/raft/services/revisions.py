@@ -1,8 +1,7 @@
 """Identifies the values whose checksums differ between releases of rpcfw.
 
 A checksum covers the encoding of a value, so a correction of the codec can look like divergence: to a member that
-replays the log of an earlier release, and to the members that still run it. `tests/raft/test_checksums.py` detects
-such a change.
+replays a stored log, and during a rolling upgrade. `tests/raft/test_checksums.py` detects such a change.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ from rpcfw._core.tree.traits import has_excluded_fields
 from rpcfw.raft.services.ledger import UNKNOWN
 
 REVISED = ":r"
-"""The note of a command whose checksum need not be comparable with those of rpcfw 0.6 and earlier.
+"""The note of a command whose checksum was recorded with the `encoding_revision` of its result.
 
-The leader adds it if the command has `EarlierChecksums` that apply, and no member is known to run such a release.
+The leader adds it if the command has `EarlierChecksums` that apply. Stored entries without it are adapted.
 """
 
 
@@ -28,7 +27,7 @@ def encoding_revision(declared: object) -> str:
 
     If the encoding of a type changes, return a new suffix for it.
     """
-    # rpcfw 0.5 and 0.6 encode excluded fields differently under the same tag, so neither can be compared.
+    # Stored checksums without this suffix may or may not cover excluded fields, so they cannot be compared.
     return " encoding 2" if node_of(declared).holds(_may_exclude_fields) else ""
 
 
@@ -39,7 +38,9 @@ def _may_exclude_fields(node: Node) -> bool:
 
 
 class EarlierChecksums:
-    """Adapts the checksums of a command's results to rpcfw 0.5 and 0.6. A log does not show which of them wrote it.
+    """Adapts the checksums of a command's results to those that a log records for entries without `REVISED`.
+
+    Such checksums come in two encodings, and the log does not show which one it has.
 
     Args:
         tag: the tag of the results without their `encoding_revision`.
@@ -59,8 +60,8 @@ class EarlierChecksums:
         self.applies = self._depends_on_value or self._unconverted_classes is not None
 
     def adapt(self, checksum: bytes, result: object) -> bytes:
-        """Return a checksum that both releases accept, and that they compare if they encode the result alike."""
-        # For a converted number, such as a `Decimal` for a `float`, 0.5 recorded an error and 0.6 the number.
+        """Return a checksum that matches both encodings, or `UNKNOWN` if they differ for this result."""
+        # For a converted number, such as a `Decimal` for a `float`, one encoding has an error and one the number.
         if self._unconverted_classes is not None and type(result) not in self._unconverted_classes:
             return UNKNOWN
         if self._depends_on_value and not _may_hold_excluded_fields(result):

@@ -50,7 +50,7 @@ def canonical(plan: Plan, value: Any, encoded: bytes) -> bytes:
 
 
 def _plan(name: str, declared: Any) -> ArgumentsPlan:
-    # `names_members=False` keeps the format of release 0.4.0, which stored untagged unions without member names.
+    # `names_members=False` is for format 1, which stores untagged unions without the names of their members.
     return plan_of_arguments(
         "state", [(name, declared, REQUIRED)], REQUIRED, stored=True, names_members=False
     )

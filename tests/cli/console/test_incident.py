@@ -126,13 +126,6 @@ async def test_a_grpc_port_has_statistics_unless_it_is_restricted(tmp_path, quic
             assert [row[:4] for row in errors] == [["1.1", "place", "FAILED_PRECONDITION", 1]]
 
 
-def test_errors_of_older_servers_are_counted_without_a_code():
-    errors = ErrorCounts(0)
-    for count in (5, 7, 8):
-        errors.add(count, Report("s", "p", count, {"a/b": Totals(count, count, {})}, {}))
-    assert errors.take(8) == {("s", "a/b", "", ""): Occurrences(3, 8)}
-
-
 @pytest.mark.parametrize(("uptime_s", "counted"), [(1, 9), (100, 4)])
 def test_each_error_since_the_start_of_the_console_is_counted_once(uptime_s, counted):
     errors = ErrorCounts(0)

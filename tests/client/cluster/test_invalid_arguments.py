@@ -260,7 +260,3 @@ def test_numeric_cluster_options_have_lower_limits(names: list[str], lowest: flo
         assert getattr(options(**{name: lowest}), name) == lowest
         with pytest.raises(ValueError, match=rf"^{name} must be .*, got {too_low}$"):
             options(**{name: too_low})
-
-
-def test_the_former_names_of_cluster_options_set_the_new_ones() -> None:
-    assert options(misses=5, linger_s=7) == options(max_missed_heartbeats=5, stale_node_grace_s=7)

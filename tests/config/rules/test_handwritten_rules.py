@@ -26,7 +26,7 @@ def test_host_and_port_means_tcp(address):
     assert short.rules == combine([("file", document(f"tcp://{address}"))]).rules
 
 
-def test_an_edit_writes_urls_because_older_readers_require_them(tmp_path):
+def test_an_edit_finds_an_address_in_either_spelling(tmp_path):
     (path := tmp_path / "rules.json").write_text(json.dumps(document("stock:1")))
     for line in (
         "weight 5 --for stock:1",
@@ -35,7 +35,7 @@ def test_an_edit_writes_urls_because_older_readers_require_them(tmp_path):
         "route addresses=stock:1 --for a:1",
     ):
         assert rules("set", path, f"shop.Stock {line}").exit_code == 0
-    assert json.loads(path.read_text()) == document("tcp://stock:1")
+    assert json.loads(path.read_text()) == document("stock:1")
 
 
 @pytest.mark.parametrize(

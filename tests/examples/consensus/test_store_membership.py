@@ -6,10 +6,8 @@ import asyncio
 
 import pytest
 
-import rpcfw
 from examples.consensus.store import Store
 from examples.consensus.store.server import join, serving
-from examples.consensus.store.services import Servers
 from rpcfw.testing import Host, SimStorage, Simulation, simulate
 from tests.examples.consensus.store_cluster import SERVERS, connect, leader_of
 
@@ -42,27 +40,4 @@ def test_a_joining_server_does_not_undo_a_concurrent_removal(removed: str) -> No
                 await asyncio.gather(join(NEW, [*SERVERS, NEW]), store.change_servers(wanted))
         assert await members(wanted) == wanted
 
-    simulate(scenario)
-
-
-def test_a_server_joins_older_servers_that_lack_the_add_method(monkeypatch: pytest.MonkeyPatch) -> None:
-    @rpcfw.service("store.Servers")
-    class OlderServers:
-        def __init__(self, member) -> None:
-            self._servers = Servers(member)
-
-        @rpcfw.idempotent
-        async def change(self, servers: list[str]) -> None:
-            await self._servers.change(servers)
-
-    async def scenario(simulation: Simulation) -> None:
-        async with connect(simulation) as store:
-            await store.put("a", b"1")
-        monkeypatch.undo()
-        simulation.host("n4", serve_new)
-        async with asyncio.timeout(10):
-            await join(NEW, [*SERVERS, NEW])
-        assert await members(SERVERS) == [*SERVERS, NEW]
-
-    monkeypatch.setattr("examples.consensus.store.server.Servers", OlderServers)
     simulate(scenario)

@@ -96,7 +96,7 @@ async def test_memory_is_bounded_for_any_number_of_keys_and_active_keys_are_kept
 )
 def test_a_caller_is_its_certificate_or_its_host_over_all_connections(peer: str, key: str) -> None:
     exchange: Any = types.SimpleNamespace(peer=peer)
-    assert per_caller(Call(METHODS["work"], (), exchange=exchange)) == key
+    assert per_caller(Call(METHODS["work"], (), server_context=exchange)) == key
 
 
 def test_an_invalid_key_limit_is_rejected() -> None:

@@ -75,7 +75,7 @@ class Peer(asyncio.BufferedProtocol):
         self.methods: dict[str, int] = {}
         self._hello = hello
         self._learn(hello)
-        self.credit: defaultdict[int, int] = defaultdict(lambda: hello.settings.window_bytes)
+        self.credit: defaultdict[int, int] = defaultdict(lambda: hello.settings.initial_window_bytes)
         self._parts: dict[int, tuple[int, bytearray]] = {}
         self._over: set[int] = set()
         self._room: int | None = None

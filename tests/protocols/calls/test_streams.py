@@ -16,7 +16,7 @@ from tests.protocols.calls.conftest import Served
 from tests.support.contract import Contract, Service, Step, call
 from tests.support.harness import Harness, connection_of, limits, until
 
-WINDOW_BYTES = ConnectionLimits().window_bytes
+WINDOW_BYTES = ConnectionLimits().initial_window_bytes
 BATCH_ITEMS = 64
 QUIET_CALLS = 30
 

@@ -21,7 +21,7 @@ async def begin_request(peer, path, body):
     return stream
 
 
-@pytest.mark.parametrize("window_bytes", [1, LIMITS.window_bytes, 2**31 - 1])
+@pytest.mark.parametrize("window_bytes", [1, LIMITS.initial_window_bytes, 2**31 - 1])
 @virtual_time
 async def test_the_rest_of_a_large_request_needs_no_further_round_trip(window_bytes):
     path, body = request("echo", bytes(500_000))
@@ -39,7 +39,7 @@ async def test_a_stream_or_an_oversized_request_keeps_its_window(method, size):
     async with served(connection=LIMITS) as setup:
         peer = await setup.peer()
         stream = await begin_request(peer, codec_of(Lab, method).path, framed(bytes(size)))
-        assert peer.engine.stream_remote_window_size(stream) <= LIMITS.window_bytes
+        assert peer.engine.stream_remote_window_size(stream) <= LIMITS.initial_window_bytes
 
 
 def assert_nearly_maximal(window):

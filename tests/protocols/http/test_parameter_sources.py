@@ -387,11 +387,6 @@ async def test_a_query_that_names_a_parameter_of_a_provider_is_reported_once(cap
             assert caplog.text.count("providers do not receive") == count
 
 
-async def test_an_empty_object_keeps_the_default_of_a_body_beside_a_moved_parameter():
-    async with serving(service_of(http.post("/x"), Page | None, IDS, (None, None))) as site:
-        assert "Page" not in (await site.ask("/x", {})).json()
-
-
 async def test_an_embedded_model_with_a_field_of_the_same_name_must_be_wrapped():
     model = pydantic.create_model("Nested", a=(dict[str, int], {}), limit=(int, 0))
     async with serving(service_of(http.post("/x"), Annotated[model, Body(embed=True)])) as site:

@@ -99,7 +99,7 @@ function control([name, label, type], initial) {
   return [
     field(label, node),
     () => {
-      // An unchecked option is left out, because older clients reject "force".
+      // An unchecked option is left out, so that the rule only has what was chosen.
       if (type === "checkbox") return node.checked || (name === "value" ? false : undefined);
       if (node.value === untouched) return initial;
       const lines = node.value

@@ -161,8 +161,8 @@ class InputValidator:
         given = without_marks(pruned)
         try:
             value = self._validate(given if self._has_serializer else self._typed(given))
-        # The data may not be the serializer's output, because earlier releases and stored values skip serializers. So
-        # try again with the data converted to the declared type.
+        # The data may not be the serializer's output, because stored values skip serializers. So try again
+        # with the data converted to the declared type.
         except Exception:
             if not self._has_serializer or (original := self._typed(given)) is given:
                 raise

@@ -1,7 +1,7 @@
 """Infers whether two providers or validators are the same one, written once in an interface and again in its class.
 
-Programs for release 0.4.0 rely on this inference, without which both would run. Do not extend it; the explicit way is
-to use one object in both places.
+Otherwise both would run, and a validator that converts euros to cents would do so twice. Do not extend this inference;
+the explicit way is to use one object in both places.
 """
 
 from __future__ import annotations

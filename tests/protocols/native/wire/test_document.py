@@ -119,7 +119,7 @@ def test_the_example_tokens_and_the_reference_key_are_valid() -> None:
 def test_the_handshake_requires_exactly_the_entries_listed_as_required() -> None:
     rows = table("| entry | type | required | meaning |")
     required = {row[0].strip("`") for row in rows if row[2] == "yes"}
-    entries = {"version": frames.VERSION, **dataclasses.asdict(ConnectionLimits())}
+    entries = {"version": frames.VERSION, **dataclasses.asdict(ConnectionLimits(window_bytes=1000))}
     assert required == set(entries)
     Hello.unpack(msgpack.packb(entries))
     for missing in required:

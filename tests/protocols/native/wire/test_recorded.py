@@ -160,7 +160,7 @@ def test_recordings_are_read_as_they_were_written() -> None:
 def test_the_hellos_are_encoded_and_decoded_as_recorded() -> None:
     (_, asked), (_, answered) = load("unary")[:2]
     assert Hello(ConnectionLimits()).pack() == asked
-    assert Hello.unpack(asked[HEADER_BYTES:]) == Hello(ConnectionLimits(), {})
+    assert Hello.unpack(asked[HEADER_BYTES:]) == Hello(ConnectionLimits(window_bytes=262_144), {})
     kind, *_, magic, body = parse(answered)
     hello = Hello.unpack(body)
     assert (kind, magic) == (HELLO, MAGIC)

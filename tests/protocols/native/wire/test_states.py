@@ -151,9 +151,12 @@ def _hello(**changes: Any) -> bytes:
 
 
 def test_a_hello_carries_sizes_and_services_and_unknown_entries_are_ignored() -> None:
-    hello = Hello(ConnectionLimits(max_streams=5), {"a.B": ("2.0", {"c": MethodEntry(65_535, "f" * 16)})})
+    hello = Hello(
+        ConnectionLimits(max_streams=5, window_bytes=7),
+        {"a.B": ("2.0", {"c": MethodEntry(65_535, "f" * 16)})},
+    )
     assert Hello.unpack(hello.pack()[HEADER_BYTES:]) == hello
-    assert Hello.unpack(_hello(new=[1, {"x": 2}])) == Hello(ConnectionLimits())
+    assert Hello.unpack(_hello(new=[1, {"x": 2}])) == Hello(ConnectionLimits(window_bytes=262_144))
 
 
 def test_positional_field_names_are_in_an_entry_that_older_peers_ignore() -> None:
