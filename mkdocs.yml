@@ -171,8 +171,7 @@ nav:
       - reference/metrics.md
       - reference/wire-format.md
       - reference/tested-versions.md
-      - reference/upgrading.md
-      - reference/deprecated-names.md
+      - CHANGELOG.md
       - known-limits.md
       - comparison.md
       - Modules: []  # filled from reference/api.md

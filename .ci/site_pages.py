@@ -1,8 +1,8 @@
 """MkDocs hooks that add the generated pages to the site.
 
-The site gets one page per public module listed in docs/reference/api.md, the README files of the examples and the
-benchmarks, and a page for each lesson and each other source file of the examples that the manual links to. Links are
-written to work in the repository, so those that leave docs/ are adjusted here.
+The site gets one page per public module listed in docs/reference/api.md, the changelog, the README files of the
+examples and the benchmarks, and a page for each lesson and each other source file of the examples that the manual links
+to. Links are written to work in the repository, so those that leave docs/ are adjusted here.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).resolve().parents[1]
 API_PAGE = "reference/api.md"
+CHANGELOG_PAGE = "CHANGELOG.md"
 EXAMPLES_PAGE = "examples/README.md"
 README_FOLDERS = ("examples/", "benchmarks/")
 """The folders outside docs/ whose README files are pages of the site."""
@@ -80,7 +81,8 @@ def source_page(path: str) -> str:
 def convert_links(markdown: str, page: str, site: Container[str]) -> str:
     """Convert links between files of the repository to links between the paths in `site`."""
     folder = posixpath.dirname(page)
-    source_folder = folder if page.startswith(README_FOLDERS) else posixpath.join("docs", folder)
+    is_outside_docs = page == CHANGELOG_PAGE or page.startswith(README_FOLDERS)
+    source_folder = folder if is_outside_docs else posixpath.join("docs", folder)
 
     def convert(link: re.Match[str]) -> str:
         path = posixpath.normpath(posixpath.join(source_folder, link[2]))
@@ -102,7 +104,7 @@ def on_config(config: Any) -> None:
 
 
 def on_files(files: Files, config: Any) -> Files:
-    """Add the pages of the modules, the examples and the benchmarks."""
+    """Add the pages of the modules, the changelog, the examples and the benchmarks."""
     # The tests load this module without MkDocs.
     from mkdocs.structure.files import File, InclusionLevel
 
@@ -112,6 +114,7 @@ def on_files(files: Files, config: Any) -> Files:
         # A search should list the guides before the API.
         content = "\n\n".join([f"---\nsearch:\n  boost: 0.1\n---\n# {module}", *entries])
         files.append(File.generated(config, f"reference/modules/{module}.md", content=content))
+    files.append(File.generated(config, CHANGELOG_PAGE, abs_src_path=str(ROOT / CHANGELOG_PAGE)))
     for readme in readme_files():
         files.append(File.generated(config, readme.relative_to(ROOT).as_posix(), abs_src_path=str(readme)))
     titles = lesson_titles()

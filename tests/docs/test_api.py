@@ -14,20 +14,24 @@ import pytest
 
 import rpcfw
 from tests.docs.pages import ROOT, name_of, pages
-from tests.docs.test_facts import exported, table
+from tests.docs.test_facts import table
 
 _CODE = re.compile(r"`(\w+)`")
 _IMPORT = re.compile(r"(?m)^ *from (rpcfw(?:\.\w+)*) import (?:\(([^)]*)\)|(.*))")
 _DOTTED_NAME = re.compile(r"(?<![\w./-])rpcfw(?:_codegen)?(?:\.[A-Za-z_]\w*)+")
+_FIRST_CELL = re.compile(r"(?m)^\| ([^|]+) \|")
 
 NOT_PYTHON_NAMES = {
     "rpcfw.Health",  # a service's name on the wire
     "rpcfw.Health.check",  # its method
     "rpcfw.access",  # a logger
+    "rpcfw.client",  # a TOML table
+    "rpcfw.cluster",  # a logger
     "rpcfw.declared_error",  # an attribute of a span
     "rpcfw.log",  # a TOML table
     "rpcfw.registries",  # a group of entry points
     "rpcfw.rules.services",  # a TOML table
+    "rpcfw.server",  # a TOML table
 }
 
 
@@ -46,6 +50,12 @@ API = listed_names("Module", "Low-level module")
 def is_public(path: str) -> bool:
     module, _, name = path.rpartition(".")
     return path in API or name in API.get(module, ())
+
+
+def removed_names() -> str:
+    """Return the text of the first column of the changelog's tables, which has the removed names."""
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    return "\n".join(_FIRST_CELL.findall(changelog))
 
 
 def resolves(path: str) -> bool:
@@ -70,7 +80,7 @@ def imported_paths(source: str) -> list[str]:
 @pytest.mark.parametrize("package", listed_names("Module"))
 def test_package_exports_match_the_documentation(package: str) -> None:
     module: Any = importlib.import_module(package)
-    assert sorted(listed_names("Module")[package]) == sorted(exported(module))
+    assert sorted(listed_names("Module")[package]) == sorted(module.__all__)
 
 
 @pytest.mark.parametrize("package", listed_names("Low-level module"))
@@ -86,11 +96,11 @@ def test_every_top_level_module_is_listed_unless_it_has_an_underscore() -> None:
     assert [name for name in API if "._" in name] == []
 
 
-def test_every_name_of_the_latest_release_is_listed_or_deprecated() -> None:
+def test_every_name_of_the_latest_release_is_listed_or_removed_in_the_changelog() -> None:
     latest = max(ROOT.glob("tests/released/r20*/inventory.json"))
     modules = json.loads(latest.read_text(encoding="utf-8"))["modules"]
-    deprecated = {row[0].strip("`") for row in table("docs/reference/deprecated-names.md", "older name")}
-    paths = [f"{module}.{name}" for module, names in modules.items() for name in {*names} - deprecated]
+    removed = re.findall(r"\w+", removed_names())
+    paths = [f"{module}.{name}" for module, names in modules.items() for name in {*names} - {*removed}]
     assert "rpcfw.serve" in paths
     assert [path for path in paths if not is_public(path)] == []
 
@@ -104,11 +114,13 @@ def test_the_examples_import_only_public_names() -> None:
 
 
 def test_every_dotted_name_in_the_manual_resolves() -> None:
-    page_of = {
-        name: name_of(page)
-        for page in [*pages(), *ROOT.glob("*.md")]
-        for name in _DOTTED_NAME.findall(page.read_text(encoding="utf-8"))
-    }
+    page_of: dict[str, str] = {}
+    for page in [*pages(), *ROOT.glob("*.md")]:
+        text = page.read_text(encoding="utf-8")
+        if page.name == "CHANGELOG.md":
+            text = _FIRST_CELL.sub("", text)  # the removed names
+        for name in _DOTTED_NAME.findall(text):
+            page_of[name] = name_of(page)
     assert "rpcfw.Client.stub" in page_of
     unresolved = [name for name in page_of.keys() - NOT_PYTHON_NAMES if not resolves(name)]
     assert {name: page_of[name] for name in unresolved} == {}
@@ -123,14 +135,3 @@ def test_the_manual_imports_public_names_alone() -> None:
         if not is_public(f"{package}.{name}")
     ]
     assert not internal
-
-
-def test_the_manual_uses_no_older_name() -> None:
-    older = "|".join({*rpcfw.__all__} - {*API["rpcfw"]})
-    found = [
-        f"{page.name}: {name}"
-        for page in pages()
-        for name in re.findall(rf"\brpcfw\.(?:{older})\b", page.read_text(encoding="utf-8"))
-    ]
-    assert "Settings" in older
-    assert not found
