@@ -15,7 +15,7 @@ from typing import cast
 
 from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._core.metadata import repeated
-from rpcfw._core.text.text_input import TextError, secret_text_of
+from rpcfw._core.text.text_input import TextError, text_of
 
 AUTHORIZATION = "authorization"
 """The metadata key that carries credentials, like the HTTP Authorization header."""
@@ -114,14 +114,14 @@ def _token(file: Path | None) -> tuple[dict[str, str | Callable[[], str]], list[
 
 
 def _bearer(data: bytes) -> str:
-    token = secret_text_of(data).strip().removeprefix(_BEARER).strip()
+    token = text_of(data).strip().removeprefix(_BEARER).strip()
     if not token or len(token.split()) > 1:
         raise ValueError(f"{'contains whitespace' if token else 'is empty'}; expected a single token")
     return f"{_BEARER}{token}"
 
 
 def _line(data: bytes) -> str:
-    return secret_text_of(data).removesuffix("\n")
+    return text_of(data).removesuffix("\n")
 
 
 def _content(name: str, text: str) -> str | Callable[[], str] | None:
@@ -149,5 +149,5 @@ def _followed(file: Path, where: str, parse: Callable[[bytes], str]) -> str | Ca
         return FollowedText(file, parse) if file.is_file() else value
     except OSError as error:
         raise CommandError(f"{where}: {(error.strerror or str(error)).lower()}", Exit.USAGE) from None
-    except TextError:
-        raise CommandError(f"{where} is not valid UTF-8; save the file as UTF-8", Exit.USAGE) from None
+    except TextError as error:
+        raise CommandError(f"{where}: {error}", Exit.USAGE) from None

@@ -13,6 +13,7 @@ import rpcfw
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._core.idempotency_keys import is_replicated_service
+from rpcfw._core.text.text_input import TextError, text_of
 
 # Saved before the application is imported, because it may change both.
 _ENVIRONMENT = dict(os.environ)
@@ -47,11 +48,21 @@ class ReplicationOptions:
                 f"--peers must include this member's address {address}; set it with --listen or --advertise",
                 Exit.USAGE,
             )
-        try:
-            secret = self.secret_file.read_text("utf-8").strip() if self.secret_file else None
-        except OSError as error:
-            raise CommandError(f"cannot read --peer-secret-file: {error}", Exit.USAGE) from None
+        secret = read_secret(self.secret_file)
         return serve(type(served[0]), address, data=self.data, peers=peers, join=self.join, secret=secret)
+
+
+def read_secret(path: Path | str | None) -> str | None:
+    """Return the secret in the file given as ``--peer-secret-file``, or None if there is no such option."""
+    if not path:
+        return None
+    try:
+        secret = text_of(Path(path).read_bytes()).strip()
+    except (OSError, TextError) as error:
+        raise CommandError(f"--peer-secret-file {path}: {error}", Exit.USAGE) from None
+    if not secret:
+        raise CommandError(f"--peer-secret-file {path}: the file is empty", Exit.USAGE)
+    return secret
 
 
 def fix_hash_seed(*, is_worker: bool = False) -> None:

@@ -20,7 +20,7 @@ from rpcfw._core.metadata import append_entry, pack_metadata
 from rpcfw._core.runtime.clock import wall_clock
 from rpcfw._core.speedups.choice import calls
 from rpcfw._core.text.logs import get_logger
-from rpcfw._core.text.text_input import secret_text_of
+from rpcfw._core.text.text_input import text_of
 from rpcfw.auth.credentials import is_date, unverified_claims
 from rpcfw.auth.followed_file import FollowedFile
 from rpcfw.auth.refreshed import Refreshed
@@ -215,9 +215,9 @@ class BearerToken:
 
     def _use(self, value: str, expires_at: float = math.inf, now: float = 0.0) -> None:
         """Send this token from now on. If it expires, pass the wall-clock time of its expiry and the current one."""
-        value = value.removeprefix("\N{BYTE ORDER MARK}").strip()
+        value = value.strip()
         if not value or not value.isprintable():
-            raise ValueError("the token must be a single, non-empty line of text")
+            raise ValueError("the token must be a single, non-empty line of text; for a file, pass its Path")
         self._token_text = value
         self._token_metadata = pack_metadata({"authorization": f"Bearer {self._token_text}"})
         self._expires_at = expires_at
@@ -233,7 +233,7 @@ def _has_authorization(call: Call) -> bool:
 
 def _parse_token_file(data: bytes) -> str:
     """Parse the content of a token file. Raises ValueError if it is invalid."""
-    token = secret_text_of(data).strip().removeprefix("Bearer ")
+    token = text_of(data).strip().removeprefix("Bearer ")
     if not token or not token.isascii() or not token.isprintable():
         raise ValueError("the file must contain the token as a single line of ASCII text")
     return token

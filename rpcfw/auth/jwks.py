@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from rpcfw._core.endpoint import is_loopback
 from rpcfw._core.text.logs import get_logger
-from rpcfw._core.text.pem_files import client_context
+from rpcfw._core.text.pem_files import client_context, pem_problem
 from rpcfw.errors import Code, RpcError
 
 try:
@@ -58,7 +58,8 @@ class KeyDownload:
         try:
             self._tls = ca if isinstance(ca, ssl.SSLContext) else client_context(ca)
         except OSError as error:
-            raise ValueError(f"ca must be a file with PEM certificates, got {ca!r}: {error}") from None
+            cause = pem_problem(str(ca)) or error
+            raise ValueError(f"ca must be a file with PEM certificates, got {ca!r}: {cause}") from None
         if not self._tls.check_hostname:
             raise ValueError("ca must verify certificates and host names; use ssl.create_default_context()")
 

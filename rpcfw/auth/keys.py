@@ -19,7 +19,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from rpcfw._core.text.logs import get_logger
-from rpcfw._core.text.text_input import TextError, hint_at, secret_text_of
+from rpcfw._core.text.text_input import TextError, hint_at, text_of
 
 logger = get_logger("rpcfw.auth")
 
@@ -102,7 +102,7 @@ def read_key_file(data: bytes, algorithms: Sequence[str]) -> list[VerifyingKey]:
     """Parse the contents of a key file. Raises ValueError if the file contains no usable key."""
     raw = data.removesuffix(b"\n").removesuffix(b"\r")
     try:
-        text = secret_text_of(data).strip()
+        text = text_of(data).strip()
     except TextError:  # a binary secret or certificate
         return read_keys(raw if algorithms[0] in SYMMETRIC else data, algorithms)
     if not text:
@@ -142,13 +142,16 @@ def _entries(given: Any) -> list[tuple[Any, Any]]:
 
 
 def _text(given: str | bytes) -> str:
+    """Decode key material. Returns an empty string for a binary secret or certificate."""
     if isinstance(given, str):
-        return given.removeprefix("\N{BYTE ORDER MARK}")
+        return given
     try:
-        return secret_text_of(given)
+        return text_of(given)
     except TextError:
-        # Latin-1 accepts any bytes, so callers can also search binary data for PEM or JSON.
-        return given.decode("latin-1")
+        # Public keys with a stray byte in another encoding must not pass as a binary secret.
+        if b"-----BEGIN " in given or b'"kty"' in given:
+            raise
+        return ""
 
 
 def _without_issuers(blocks: Sequence[str]) -> list[str]:

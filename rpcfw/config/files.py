@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from rpcfw._core.runtime.disk import open_directory_lock, replace_file, sync_directory, try_lock
 from rpcfw._core.text.logs import get_logger
-from rpcfw._core.text.text_input import TextError, secret_text_of
+from rpcfw._core.text.text_input import TextError, text_of
 from rpcfw.config.copies import ResumableSource
 from rpcfw.config.source import (
     MAX_DOCUMENT_BYTES,
@@ -318,7 +318,7 @@ def _was_written_in_place(status: os.stat_result) -> bool:
 def _value_of(data: bytes) -> FileValue:
     """Return the contents of a file that holds one value, as text if possible."""
     with contextlib.suppress(TextError):
-        text = secret_text_of(data)
+        text = text_of(data)
         # Random bytes often pass as UTF-16 without a byte order mark.
         is_guess = b"\0" in data and not text.isascii() and not data.startswith((b"\xff\xfe", b"\xfe\xff"))
         if not is_guess and not re.search(r"[\x00-\x08]", text):

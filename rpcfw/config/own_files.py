@@ -47,6 +47,14 @@ def last_good(models: Iterable[Any], earlier: Contents) -> Contents:
     return contents
 
 
+def env_texts(model: Any, contents: Contents) -> Iterator[tuple[str, str]]:
+    """Yield the name and text of each `env_file`, in the encoding that pydantic-settings uses."""
+    encoding = model.model_config.get("env_file_encoding") or "utf-8"
+    for name in map(str, _paths(model, "env_file")):
+        text = (contents.get(name) or "").encode("latin-1").decode(encoding, "ignore")
+        yield name, text.removeprefix("\N{BYTE ORDER MARK}")
+
+
 @contextlib.contextmanager
 def substitutes(model: Any, contents: Contents) -> Iterator[dict[str, list[Path]]]:
     """Yield the `env_file` and `secrets_dir` with which a class reads `contents`, or nothing if its files match."""

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 from dotenv.parser import parse_stream
 from dotenv.variables import parse_variables
 
-from rpcfw._core.text.text_input import TextError, hint_at, json_of, secret_text_of
+from rpcfw._core.text.text_input import TextError, hint_at, json_of, text_of
 from rpcfw.config.values import WrittenFloat, parse_float
 
 MAX_DOCUMENT_BYTES = 4 * 1024 * 1024
@@ -86,6 +86,12 @@ class BinaryValue(FileValue):
     """The contents of a file that is not text, in hexadecimal."""
 
 
+class EnvFile(dict[str, Any]):
+    """The variables of a .env file, with its text."""
+
+    text = ""
+
+
 class Folder(dict[str, Any]):
     """The merged document of a folder, with the document and the checkpoint of each file."""
 
@@ -120,7 +126,7 @@ def parse_document(data: bytes, name: str, format: str) -> dict[str, Any]:
     if len(data) > MAX_DOCUMENT_BYTES:
         raise ConfigError(name, "", f"larger than the limit of {MAX_DOCUMENT_BYTES} bytes")
     try:
-        text = secret_text_of(data)
+        text = text_of(data)
         document = _PARSERS[format](text) if text.strip() else {}
         _check_depth(document, _MAX_DEPTH)
     except TextError as error:
@@ -143,7 +149,7 @@ def dump_document(document: dict[str, Any], name: str, format: str, previous: by
     Raises:
         ConfigError: Comments would be lost, or the format cannot represent the document.
     """
-    old, text = parse_document(previous, name, format), secret_text_of(previous)
+    old, text = parse_document(previous, name, format), text_of(previous)
     if format == "env":
         raise ConfigError(name, "", ".env files cannot be updated; use TOML, YAML or JSON")
     # Numbers pass through the writer as strings with this prefix (see `_marked`), and are unquoted afterwards.
@@ -242,7 +248,8 @@ def _parse_toml(text: str) -> Any:
 
 
 def _parse_env(text: str) -> Any:
-    variables: dict[str, str] = {}
+    variables = EnvFile()
+    variables.text = text
     for binding in parse_stream(io.StringIO(text)):
         original = binding.original.string
         # python-dotenv counts the blank lines before a binding as part of it.

@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Iterator, Mapping
 
 from rpcfw._core.endpoint import without_password
-from rpcfw._core.text.pem_files import client_context, for_openssl
+from rpcfw._core.text.pem_files import client_context, pem_problem
 
 TLS_OPTIONS = ("ca", "cert", "key")
 _NAME_MISMATCH_CODES = frozenset({62, 64})
@@ -23,44 +23,24 @@ def tls_context(url: str, options: Mapping[str, str]) -> ssl.SSLContext:
     ca, cert, key = (options.get(name) for name in TLS_OPTIONS)
     if key and not cert:
         raise ValueError(f"{without_password(url)!r}: the key option requires a certificate; add cert=FILE")
-    with _naming_files(url, f"ca={ca}"):
+    with _naming_files(url, f"ca={ca}", ca):
         context = client_context(ca)
     if cert:
         files = f"cert={cert}" + (f" with key={key}" if key else "")
-        with _naming_files(url, files), for_openssl(cert) as chain, for_openssl(key or cert) as private:
-            context.load_cert_chain(chain, private, password=_no_password)
+        with _naming_files(url, files, cert, key):
+            context.load_cert_chain(cert, key or None, password=_no_password)
     return context
 
 
-def check_tls_files(url: str, options: Mapping[str, str]) -> None:
-    """Raise `ValueError` if OpenSSL cannot load the certificate and key files directly from disk.
-
-    Use this for client libraries that pass the file paths directly to OpenSSL.
-    """
-    # `tls_context` converts files in encodings such as UTF-16, so load them again below without that conversion.
-    context = tls_context(url, options)
-    try:
-        if options.get("ca"):
-            context.load_verify_locations(options["ca"])
-        if options.get("cert"):
-            context.load_cert_chain(options["cert"], options.get("key"), password=_no_password)
-    except ssl.SSLError as error:
-        files = ", ".join(f"{name}={options[name]}" for name in TLS_OPTIONS if name in options)
-        raise ValueError(
-            f"{without_password(url)!r}: the registry's client library cannot read {files}; "
-            "save the files as UTF-8 with LF or CRLF line endings"
-        ) from error
-
-
 @contextlib.contextmanager
-def _naming_files(url: str, files: str) -> Iterator[None]:
+def _naming_files(url: str, files: str, *paths: str | None) -> Iterator[None]:
     """Add the certificate and key file names to errors from the `ssl` module, which omits them."""
     try:
         yield
     except OSError as error:
+        check = pem_problem(*paths) or "check that the files exist and are in PEM format"
         raise ValueError(
-            f"{without_password(url)!r}: failed to load {files}: {_reason(error)}; "
-            "check that the files exist and are in PEM format"
+            f"{without_password(url)!r}: failed to load {files}: {_reason(error)}; {check}"
         ) from error
 
 

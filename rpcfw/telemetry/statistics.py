@@ -29,7 +29,7 @@ from rpcfw._core.call import current_call
 from rpcfw._core.interface import CallKind, MethodSpec, idempotent, service
 from rpcfw._core.observers.abilities import OutcomeCounter
 from rpcfw._core.observers.observer import CallCounter, Observer, RefusedRequest, Side
-from rpcfw._core.text.text_input import secret_text_of
+from rpcfw._core.text.text_input import text_of
 from rpcfw._server.server import Server
 from rpcfw.auth import bearer_token
 from rpcfw.auth.followed_file import FollowedText
@@ -141,7 +141,7 @@ class Statistics(Observer):
 def follow_token(token: str | Path) -> Callable[[], str]:
     """Return a function that returns a token, or the current one in a file. Raises ValueError if it is invalid."""
     if isinstance(token, Path):
-        return FollowedText(token, lambda data: check_token(secret_text_of(data)))
+        return FollowedText(token, lambda data: check_token(text_of(data)))
     checked = check_token(token)
     return lambda: checked
 

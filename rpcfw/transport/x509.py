@@ -10,8 +10,6 @@ import datetime
 import ssl
 from pathlib import Path
 
-from rpcfw._core.text.pem_files import pem_text
-
 _BEGIN, _END = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
 # The DER tags of a certificate's optional version field, and of a time with a two-digit year.
 _VERSION, _UTC_TIME = 0xA0, 0x17
@@ -54,7 +52,7 @@ def _names_and_validity(certificate: Path) -> tuple[bytes, bytes, bytes]:
 
     Raises OSError, ValueError or IndexError if the file is invalid.
     """
-    text = pem_text(certificate.read_bytes())
+    text = certificate.read_text("ascii", errors="ignore")  # like OpenSSL, allow any text around the blocks
     der = ssl.PEM_cert_to_DER_cert(text[text.index(_BEGIN) : text.index(_END) + len(_END)])
     _, whole, _ = _element(der)
     _, rest, _ = _element(whole)  # the signed part, TBSCertificate

@@ -353,7 +353,18 @@ async def test_key_files_are_read_in_any_unicode_encoding(tmp_path: Path, encodi
         assert checked(JwtTokens(path, algorithms=[algorithm], **RULES), signed(key, algorithm)).name == "ada"
 
 
-@pytest.mark.parametrize("secret", [bytes(range(128, 160)), b"\xff\xfe" + b"ab" * 15, b"a\r\n" * 20 + b" "])
+@pytest.mark.parametrize("algorithm", ["ES256", "HS256"])
+def test_a_key_file_in_a_legacy_encoding_is_rejected(tmp_path: Path, algorithm: str):
+    for text in (f"# Müller\n{pem(OURS)}", json.dumps({"keys": [jwk(OURS, "ü")]}, ensure_ascii=False)):
+        (tmp_path / "key").write_text(text, "latin-1")
+        with pytest.raises(ValueError, match=r"key: line 1: not UTF-8; save it as UTF-8$"):
+            JwtTokens(tmp_path / "key", algorithms=[algorithm], **RULES)
+
+
+@pytest.mark.parametrize(
+    "secret",
+    [bytes(range(128, 160)), b"{" + bytes(range(128, 160)), b"\xff\xfe" + b"ab" * 15, b"a\r\n" * 20 + b" "],
+)
 async def test_a_binary_secret_file_is_used_as_it_is(tmp_path: Path, secret: bytes):
     (tmp_path / "key").write_bytes(secret)
     tokens = JwtTokens(tmp_path / "key", algorithms=["HS256"], **RULES)

@@ -217,12 +217,19 @@ def test_generating_again_changes_nothing(generated):
     assert stale(generate_from_proto([ZOO], generated[0] / "zoo_api", [FIXTURES / "protos"])[0]) == []
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
 def test_files_saved_by_windows_tools_are_read(tmp_path, encoding):
     for name, text in [("a", 'import "b.proto";\nmessage A { B b = 1; }'), ("b", "// Café\nmessage B {}")]:
         (tmp_path / f"{name}.proto").write_text(f'syntax = "proto3";\n{text}\n', encoding, newline="\r\n")
     files, _ = generate_from_proto([tmp_path / "a.proto"], Path("api"))
     assert '"""Café"""' in {file.path.name: file.text for file in files}["b.py"]
+
+
+@pytest.mark.parametrize(("encoding", "comment"), [("cp1252", "Café"), ("cp1251", "Заказ"), ("gbk", "茶叶")])
+def test_a_file_in_a_legacy_encoding_is_rejected_with_its_line(tmp_path, encoding, comment):
+    (tmp_path / "a.proto").write_text(f'syntax = "proto3";\n// {comment}\nmessage A {{}}\n', encoding)
+    with pytest.raises(CodegenError, match=r"a\.proto: line 2: not UTF-8; save it as UTF-8"):
+        generate_from_proto([tmp_path / "a.proto"], Path("api"))
 
 
 def test_cr_ends_a_line_only_in_files_that_mostly_use_it(tmp_path):

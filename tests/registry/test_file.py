@@ -155,7 +155,7 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
             "line 2: a: expected a list of URLs such as [\"tcp://10.0.0.1:7000\"], got 'tcp://x:1'",
         ),
         pytest.param("s.json", "[" * 1_000_000, "values are nested too deeply", id="nested"),
-        ("s.toml", "\n\nx = '\xff'", "line 3: not UTF-8: x = '\\xff'; save it as UTF-8"),
+        ("s.toml", "\n\nx = '\xff'", "line 3: not UTF-8; save it as UTF-8"),
         (
             "s.toml",
             '[services]\nshop.Stock = ["tcp://x:1", "tcp://y:1"]\n',

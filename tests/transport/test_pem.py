@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import ssl
 from collections.abc import Callable
 from pathlib import Path
@@ -21,19 +22,23 @@ FORMS: dict[str, Save] = {
     "as it is": bytes,
     "with a byte-order mark": lambda pem: b"\xef\xbb\xbf" + pem,
     "with the line ends of Windows": lambda pem: pem.replace(b"\n", b"\r\n"),
-    "in UTF-16": lambda pem: pem.decode().replace("\n", "\r\n").encode("utf-16"),
-    "with the line ends of old Macs": lambda pem: pem.replace(b"\n", b"\r"),
-    "appended with its byte-order mark": lambda pem: b"# roots\n\xef\xbb\xbf" + pem,
     "with a comment in Latin-1": lambda pem: b"# M\xfcller\n" + pem,
     "with text around it": lambda pem: b"\n subject: CN=x\n\n" + pem + b"\n\n",
 }
+UNREADABLE = (
+    "has no readable '-----BEGIN' line; "
+    "if it is PEM, save it as UTF-8 without a byte order mark, with LF or CRLF line endings"
+)
 BROKEN: list[tuple[Save, str]] = [
     (
         lambda pem: ssl.PEM_cert_to_DER_cert(pem.decode()),
         "is in a binary format (DER or PKCS #12); convert it to PEM with openssl",
     ),
     (lambda pem: b"\n", "is empty"),
-    (lambda pem: b"subject: CN=x\n", "is not a PEM file: no line starts with '-----BEGIN '"),
+    (lambda pem: pem.decode().encode("utf-16"), UNREADABLE),
+    (lambda pem: pem.replace(b"\n", b"\r"), UNREADABLE),
+    (lambda pem: b"# roots\n\xef\xbb\xbf" + pem, UNREADABLE),
+    (lambda pem: b"subject: CN=x\n", UNREADABLE),
 ]
 
 
@@ -44,21 +49,15 @@ def test_roots_are_read_however_they_are_saved(tmp_path: Path, form: str) -> Non
     assert len(FollowingContext(TlsConfig(ca=path), "client").follow().get_ca_certs()) == 1
 
 
-@pytest.mark.parametrize("has_memfd", [True, False])
-def test_certificates_and_keys_are_read_in_utf_16(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_memfd: bool
-) -> None:
-    if not has_memfd:
-        monkeypatch.delattr(os, "memfd_create", raising=False)
+@pytest.mark.parametrize("form", FORMS)
+def test_certificates_and_keys_are_read_however_they_are_saved(tmp_path: Path, form: str) -> None:
     authority, certificate, key = trustme.CA(), tmp_path / "cert.pem", tmp_path / "key.pem"
-    certificate.write_text(authority.cert_pem.bytes().decode(), "utf-16")
-    key.write_text(authority.private_key_pem.bytes().decode(), "utf-16")
+    certificate.write_bytes(FORMS[form](authority.cert_pem.bytes()))
+    key.write_bytes(FORMS[form](authority.private_key_pem.bytes()))
     FollowingContext(TlsConfig(certificate=certificate, key=key), "server")
     assert is_own_root(certificate)
     options = {"ca": str(certificate), "cert": str(certificate), "key": str(key)}
     assert len(tls_context("etcd://127.0.0.1", options).get_ca_certs()) == 1
-    with pytest.raises(ValueError, match=r"ca=.*cert\.pem.*; save the files as UTF-8"):
-        RedisRegistry.from_url(f"rediss://127.0.0.1?ca={certificate}")
 
 
 @pytest.mark.parametrize(("save", "cause"), BROKEN)
@@ -69,6 +68,9 @@ def test_an_invalid_pem_file_is_reported_with_the_cause(tmp_path: Path, save: Sa
         with pytest.raises(OSError, match="failed to load") as caught:
             FollowingContext(config, side)
         assert f"{path} {cause}" in str(caught.value)
+    for option in ("ca", "cert"):
+        with pytest.raises(ValueError, match=re.escape(f"{path} {cause}")):
+            RedisRegistry.from_url(f"rediss://127.0.0.1?{option}={path}")
 
 
 def test_roots_replaced_with_the_same_size_and_time_are_noticed(tmp_path: Path) -> None:

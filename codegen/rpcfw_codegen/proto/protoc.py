@@ -5,7 +5,6 @@ protoc only reads UTF-8, so it runs on converted copies of the files and their i
 
 from __future__ import annotations
 
-import codecs
 import importlib.resources
 import re
 import subprocess
@@ -17,6 +16,7 @@ from pathlib import Path
 from google.api import annotations_pb2
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
+from rpcfw._core.text.text_input import TextError, decoded
 from rpcfw_codegen.errors import CodegenError
 
 _COMMENT_OR_IMPORT = re.compile(
@@ -115,17 +115,13 @@ def _imports(text: str) -> list[str]:
 
 
 def _read(path: Path) -> str:
-    """Return the text of a file in UTF-8, UTF-16 or Windows-1252, with LF line ends."""
+    """Return the text of a file, with LF line ends."""
     try:
-        data = path.read_bytes()
+        text = decoded(path.read_bytes()).replace("\r\n", "\n")
     except OSError as error:
         raise CodegenError(f"cannot read {path}: {error.strerror}") from None
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    try:
-        text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
-    except UnicodeDecodeError:
-        text = data.decode("cp1252", errors="replace")
-    text = text.replace("\r\n", "\n")
+    except TextError as error:
+        raise CodegenError(f"cannot read {path}: {error}") from None
     # In a file with LF line ends, a stray CR must not end a comment, because protoc would read the rest as code.
     has_cr_line_ends = text.count("\r") > text.count("\n")
     return text.replace("\r", "\n") if has_cr_line_ends else text

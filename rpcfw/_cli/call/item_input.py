@@ -12,7 +12,6 @@ import io
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +23,6 @@ from rpcfw._core.text.text_input import TextError, lines_of
 _AHEAD = 64
 """Maximum number of lines to read ahead."""
 _PIECE_BYTES = 64 * 1024
-Read = Callable[[int], bytes]
 
 
 class ItemInput:
@@ -36,7 +34,7 @@ class ItemInput:
         raw: Send lines of text unchanged, including quotes, and bytes in chunks of any size.
     """
 
-    def __init__(self, name: str, opened: Callable[[], AbstractContextManager[Any]], *, raw: bool) -> None:
+    def __init__(self, name: str, opened: Callable[[], io.RawIOBase], *, raw: bool) -> None:
         self._name = name
         self._opened = opened
         self._raw = raw
@@ -46,7 +44,7 @@ class ItemInput:
         """Create a reader that takes the items of a streaming request from stdin."""
         # Bypass the buffer. Otherwise the interpreter would block on its lock at exit until the terminal sends input.
         source: Any = getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)
-        return cls("stdin", lambda: contextlib.nullcontext(source), raw=raw)
+        return cls("stdin", lambda: source, raw=raw)
 
     @classmethod
     def of_file(cls, path: str, *, raw: bool) -> ItemInput:
@@ -75,7 +73,7 @@ class ItemInput:
     async def _texts(self, reader: ValueReader, schema: Schema) -> AsyncIterator[Any]:
         """Read lines of text. If the first line is a JSON string, parse every line as JSON."""
         is_first = True
-        # a trailing newline produces an empty last line, so emit empty lines only when another line follows
+        # Empty lines are items of plain text but not of JSON, so they wait until the next line has been read.
         empty = 0
         async with contextlib.aclosing(self._lines()) as lines:  # type: ignore[type-var]  # a generator
             async for number, line in lines:
@@ -91,7 +89,7 @@ class ItemInput:
                     yield ""
                 is_first, empty = False, 0
                 yield line
-        for _ in range(empty - 1):  # all but the line after the trailing newline
+        for _ in range(empty):
             yield ""
 
     async def _values(
@@ -122,7 +120,7 @@ class ItemInput:
             number += 1
             yield number, line
 
-    async def _read(self, parts_of: Callable[[Read], Iterator[Any]]) -> AsyncIterator[Any]:
+    async def _read(self, parts_of: Callable[[io.RawIOBase], Iterator[Any]]) -> AsyncIterator[Any]:
         """Yield chunks of data from the file or stdin as they become available.
 
         Reading happens in a thread, which is the only approach that works for files, pipes and terminals.
@@ -139,7 +137,7 @@ class ItemInput:
                 end: CommandError | None = None
                 try:
                     with self._opened() as file:
-                        for part in parts_of(file.read):
+                        for part in parts_of(file):
                             room.acquire()
                             loop.call_soon_threadsafe(parts.put_nowait, part)
                 except (TextError, OSError) as error:
@@ -154,8 +152,8 @@ class ItemInput:
             yield part
 
 
-def _chunks_of(read: Read) -> Iterator[bytes]:
-    return iter(lambda: read(_PIECE_BYTES), b"")
+def _chunks_of(file: io.RawIOBase) -> Iterator[bytes]:
+    return iter(lambda: file.read(_PIECE_BYTES), b"")
 
 
 def _is_text(schema: Schema) -> bool:

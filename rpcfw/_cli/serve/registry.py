@@ -9,10 +9,10 @@ import asyncio
 import dataclasses
 from collections import Counter
 from collections.abc import Sequence
-from pathlib import Path
 
 import rpcfw
 from rpcfw._cli.output import CommandError, Exit, say
+from rpcfw._cli.replication import read_secret
 from rpcfw._cli.serve.app_loader import opened
 from rpcfw._cli.serve.hints.server import LOOPBACK
 from rpcfw._cli.serve.log import start_logging
@@ -171,19 +171,6 @@ def _replicated(
         )
     except OSError as error:
         raise CommandError(f"--data {options.data}: {error.strerror or error}", Exit.USAGE) from error
-
-
-def read_secret(path: str) -> str | None:
-    """Return the secret in the file given as ``--peer-secret-file``, or None if `path` is empty."""
-    if not path:
-        return None
-    try:
-        secret = Path(path).read_text(encoding="utf-8").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise CommandError(f"--peer-secret-file {path}: {error}", Exit.USAGE) from error
-    if not secret:
-        raise CommandError(f"--peer-secret-file {path}: the file is empty", Exit.USAGE)
-    return secret
 
 
 def _print_usage(endpoints: Sequence[rpcfw.Endpoint]) -> None:

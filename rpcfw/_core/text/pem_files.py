@@ -1,50 +1,33 @@
-"""Reads PEM files in any encoding that `text_input` supports, and passes them to OpenSSL, which reads only ASCII."""
+"""Creates the SSL context of a client, and explains why OpenSSL has rejected a PEM file."""
 
 from __future__ import annotations
 
-import codecs
-import contextlib
 import os
+import re
 import ssl
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
-from rpcfw._core.text.text_input import TextError, text_of
+_BEGIN = re.compile(rb"(\A\xef\xbb\xbf|^)-----BEGIN [A-Z\d ]+----- *\r?$", re.MULTILINE)
+"""Matches the first line of a block. OpenSSL accepts a byte order mark at the start of the file."""
+_DER = b"\x30"
+"""The first byte of binary certificates, keys and PKCS #12 files."""
 
 
-def pem_text(data: bytes) -> str:
-    """Decode a PEM file. Comments around the blocks may be in a legacy encoding."""
-    try:
-        text = text_of(data)
-    except TextError:
-        return data.decode("latin-1")
-    return text.replace("\N{BYTE ORDER MARK}", "")  # concatenated files have several
-
-
-@contextlib.contextmanager
-def for_openssl(path: Path | str) -> Iterator[str]:
-    """Yield a path from which OpenSSL can read a PEM file: the original path, or that of a temporary decoded copy.
-
-    On Linux the copy is in memory, so that a private key is not written to disk.
-    """
-    # A pipe can be read only once, so leave it for OpenSSL. Empty data selects the original path below.
-    data = Path(path).read_bytes() if os.path.isfile(path) else b""
-    decoded = pem_text(data).encode()
-    # For a UTF-8 file, decoding only removes the byte order mark and normalizes the line endings.
-    is_utf8 = decoded == data.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n")
-    is_legacy_encoding = decoded == data.decode("latin-1").encode()
-    if is_utf8 or is_legacy_encoding:  # the PEM blocks are already ASCII
-        yield os.fspath(path)
-    elif hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
-        with open(os.memfd_create("pem"), "wb", buffering=0) as memory:
-            memory.write(decoded)
-            yield f"/proc/self/fd/{memory.fileno()}"
-    else:
-        with tempfile.TemporaryDirectory() as folder:  # only this user can read it
-            copy = Path(folder, "decoded.pem")
-            copy.write_bytes(decoded)
-            yield str(copy)
+def pem_problem(*paths: str | os.PathLike[str] | None) -> str:
+    """Describe the problem with the first invalid PEM file, which OpenSSL does not explain, or return ``""``."""
+    for path in filter(None, paths):
+        # A pipe can be read only once, and the caller reports a file that cannot be read.
+        if not os.path.isfile(path) or not os.access(path, os.R_OK):
+            continue
+        data = Path(path).read_bytes()
+        if not data.strip():
+            return f"{path} is empty"
+        if data.startswith(_DER):
+            return f"{path} is in a binary format (DER or PKCS #12); convert it to PEM with openssl"
+        if not _BEGIN.search(data):
+            fix = "if it is PEM, save it as UTF-8 without a byte order mark, with LF or CRLF line endings"
+            return f"{path} has no readable '-----BEGIN' line; {fix}"
+    return ""
 
 
 def client_context(ca: str | os.PathLike[str] | None = None) -> ssl.SSLContext:
@@ -53,8 +36,7 @@ def client_context(ca: str | os.PathLike[str] | None = None) -> ssl.SSLContext:
     TLS connections, registries, configuration stores and JWKS downloads do not use `ssl.VERIFY_X509_STRICT`, the
     default since Python 3.13, unless the user passes an `SSLContext`.
     """
-    with for_openssl(os.fspath(ca or "")) as roots:
-        context = ssl.create_default_context(cafile=roots or None)
+    context = ssl.create_default_context(cafile=ca or None)
     # Python 3.13 sets this flag. It rejects private CAs that tls:// accepts, such as those without `keyUsage`.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if ca:

@@ -1,21 +1,20 @@
-"""Decodes text and JSON from files and pipes, in the encodings that editors and spreadsheets commonly use.
+"""Decodes text and JSON from files and pipes.
 
-The encoding is UTF-8, unless the file begins with the byte order mark of UTF-16 or UTF-32; the locale does not matter.
-Legacy encodings cannot be detected reliably, so they raise an error that includes the line number. This module does not
-open files.
+`json.detect_encoding` chooses between UTF-8, UTF-16 and UTF-32; the locale does not matter. Any other encoding raises
+an error with the line number. That error never quotes the text, which may be a secret. This module does not open files.
 """
 
 from __future__ import annotations
 
 import collections
+import io
 import json
 import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
-_READ_BYTES = 64 * 1024
-_SHOWN = 40
-"""The maximum number of characters of a line to quote in an error message."""
+_MARK = "\N{BYTE ORDER MARK}"
+"""Decoding removes this mark from the start of a file. Files that were joined with `cat` have one each."""
 _DOUBLE_QUOTES = (
     "\N{LEFT DOUBLE QUOTATION MARK}\N{RIGHT DOUBLE QUOTATION MARK}\N{DOUBLE LOW-9 QUOTATION MARK}"
 )
@@ -41,49 +40,37 @@ class RepeatedNameError(TextError):
     """Raised when a JSON object has a duplicate key, because one of the values would be lost."""
 
 
+def decoded(data: bytes) -> str:
+    """Decode the contents of a file, with its original line endings. Raises TextError if the encoding is invalid."""
+    try:
+        return data.decode(json.detect_encoding(data))
+    except UnicodeDecodeError as error:
+        raise _encoding_error(error) from None
+
+
 def text_of(data: bytes) -> str:
     """Decode the contents of a file and normalize its line endings. Raises TextError if the encoding is invalid."""
-    encoding = json.detect_encoding(data)
-    try:
-        text = data.decode(encoding)
-    except UnicodeDecodeError as error:
-        if not encoding.startswith("utf-8"):
-            raise TextError(f"failed to decode the file as {encoding.upper()}; save it as UTF-8") from None
-        raise _not_utf8(data, error.start) from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    text = decoded(data).replace("\r\n", "\n").replace("\r", "\n")
+    return text.replace(f"\n{_MARK}", "\n")
 
 
-def secret_text_of(data: bytes) -> str:
-    """Decode a file that contains secrets. Unlike `text_of`, this never includes the contents in an error message."""
-    try:
-        return text_of(data)
-    except TextError as error:
-        raise TextError("not valid UTF-8 or UTF-16; save it as UTF-8", error.line) from None
+def lines_of(file: io.RawIOBase) -> Iterator[str]:
+    """Yield the lines of an unbuffered file or pipe as they arrive, without line endings, and then close it.
 
-
-def lines_of(read: Callable[[int], bytes]) -> Iterator[str]:
-    """Yield the decoded lines of a byte stream, without line endings. Raises TextError if the encoding is invalid.
-
-    Args:
-        read: Reads up to the given number of bytes, and returns empty bytes at the end of the stream.
+    Raises TextError if the encoding is invalid.
     """
-    part = read(_READ_BYTES)
-    if not json.detect_encoding(part).startswith("utf-8"):
-        while more := read(_READ_BYTES):
-            part += more
-        yield from text_of(part).split("\n")
-        return
-    number, rest = 0, b""
-    while part:
-        *ended, rest = (rest + part).split(b"\n")
-        for line in ended:
-            for one in line.removesuffix(b"\r").split(b"\r"):
-                number += 1
-                yield _line(one, number)
-        part = read(_READ_BYTES)
-    for one in rest.split(b"\r"):
-        number += 1
-        yield _line(one, number)
+    buffered = io.BufferedReader(file)
+    start = buffered.peek()
+    lines_read = 0
+    with io.TextIOWrapper(buffered, json.detect_encoding(start)) as text:
+        if not start:  # a terminal reports the end of its input only once
+            return
+        try:
+            for line in text:
+                lines_read += 1
+                yield line.removeprefix(_MARK).removesuffix("\n")
+        except UnicodeDecodeError as error:
+            raise _encoding_error(error, lines_read) from None
 
 
 def json_of(text: str, *, parse_float: Callable[[str], Any] = float) -> Any:
@@ -129,18 +116,10 @@ def hint_at(text: str, at: int) -> str:
     return f"; replace the typographic quote {quote} with {_TYPOGRAPHIC[quote]}" if quote else ""
 
 
-def _line(data: bytes, number: int) -> str:
-    try:
-        return data.decode().removeprefix("\ufeff")  # also within a file, if several were concatenated
-    except UnicodeDecodeError as error:
-        raise TextError(_not_utf8(data, error.start).reason, number) from None
-
-
-def _not_utf8(data: bytes, at: int) -> TextError:
-    begin = data.rfind(b"\n", 0, at) + 1
-    line = data[begin:].partition(b"\n")[0][: at - begin + _SHOWN // 2]
-    shown = line.decode(errors="backslashreplace").strip()[-_SHOWN:]
-    return TextError(f"not UTF-8: {shown}; save it as UTF-8", data.count(b"\n", 0, at) + 1)
+def _encoding_error(error: UnicodeDecodeError, earlier_lines: int = 0) -> TextError:
+    valid = error.object[: error.start].decode(error.encoding, "replace")
+    line = earlier_lines + valid.count("\n") + 1
+    return TextError(f"not {error.encoding.upper()}; save it as UTF-8", line)
 
 
 class _DuplicateKeyError(Exception):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import functools
+import json
 import math
 import zlib
 from collections.abc import Iterator
@@ -23,7 +24,6 @@ MULTIPART: Final = "multipart/form-data"
 FORMS: Final = (URLENCODED, MULTIPART)
 
 _CHARSETS: Final = ("utf-16", "utf-16le", "utf-16be", "iso-8859-1", "latin1", "windows-1252")
-_UTF_16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 # The `wbits` value that selects the gzip format in zlib.
 _GZIP_BITS: Final = 16 + zlib.MAX_WBITS
 _PIECE_BYTES: Final = 64 * 1024
@@ -100,10 +100,10 @@ def _qualities(header: str) -> dict[str, float]:
 
 
 def text_decoder(first: bytes, charset: str) -> codecs.IncrementalDecoder | None:
-    """Return a decoder for text that starts with `first`, or None if the text is UTF-8. Raises HttpError."""
-    if first.startswith(_UTF_16_MARKS):
-        charset = "utf-16"
-    elif charset in ("", "utf-8", "utf8", "us-ascii") or first.startswith(codecs.BOM_UTF8):
+    """Return a decoder for text that starts with `first`, or None if the text is plain UTF-8. Raises HttpError."""
+    if (detected := json.detect_encoding(first)) != "utf-8":
+        charset = detected
+    elif charset in ("", "utf-8", "utf8", "us-ascii"):
         return None
     elif charset not in _CHARSETS:
         raise HttpError(415, f"unsupported charset {charset!r}; use UTF-8")

@@ -30,7 +30,7 @@ from rpcfw.registry.snapshots import SnapshotHub
 from rpcfw.registry.store_connection import TLS_OPTIONS
 
 try:
-    from rpcfw.registry.kubernetes.api import ApiError, ApiServer
+    from rpcfw.registry.kubernetes.api import ApiError, ApiServer, read_account
 except ModuleNotFoundError as missing:
     raise ImportError(
         f"the Kubernetes registry requires {missing.name}; install it with: pip install 'rpcfw[kubernetes]'"
@@ -86,10 +86,10 @@ class KubernetesRegistry:
         account = Path(service_account or SERVICE_ACCOUNT)
         if self._url.startswith("https:"):
             # Report missing files now, rather than at the first request.
-            _read_account(account / "token")
-            _read_account(account / "ca.crt")
+            read_account(account / "token")
+            read_account(account / "ca.crt")
         self._name = name
-        self._namespace = namespace or _read_account(account / "namespace")
+        self._namespace = namespace or read_account(account / "namespace")
         _check_name("namespace", self._namespace)
         self._api = ApiServer(
             self._url,
@@ -230,14 +230,3 @@ def _api_url(url: str) -> str:
             f"api_server must be a URL like https://10.0.0.1:6443, got {without_password(url)!r}"
         )
     return url.rstrip("/")
-
-
-def _read_account(path: Path) -> str:
-    try:
-        # This encoding removes a byte order mark, which a file that was saved on Windows may have.
-        return path.read_text("utf-8-sig").strip()
-    except (OSError, UnicodeError) as error:
-        raise ValueError(
-            f"failed to read {path} ({error}); set automountServiceAccountToken: true in the pod, "
-            "or add service_account=DIRECTORY"
-        ) from None

@@ -15,7 +15,8 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from rpcfw._core.text.pem_files import client_context
+from rpcfw._core.text.pem_files import client_context, pem_problem
+from rpcfw._core.text.text_input import TextError, text_of
 from rpcfw.registry.kubernetes.slices import EndpointSlice, Metadata
 from rpcfw.registry.remote import StoreUnavailable
 
@@ -167,7 +168,7 @@ class ApiServer:
         headers = {"Accept": "application/json", "User-Agent": "rpcfw"}
         # Read the token for each request, because the kubelet rotates it.
         if self._account is not None:
-            headers["Authorization"] = f"Bearer {(self._account / 'token').read_text('utf-8-sig').strip()}"
+            headers["Authorization"] = f"Bearer {read_account(self._account / 'token')}"
         async with session.get(
             f"{self._url}/apis/discovery.k8s.io/v1/namespaces/{self._namespace}/endpointslices",
             params={"labelSelector": f"kubernetes.io/service-name={name}", **query},
@@ -194,10 +195,24 @@ class ApiServer:
         """Return aiohttp's `ssl` argument. For plain HTTP, this is True, which is aiohttp's default."""
         if self._account is None:
             return True
+        ca = self._account / "ca.crt"
         try:
-            return client_context(self._account / "ca.crt")
+            return client_context(ca)
         except OSError as error:
-            raise ApiError(f"failed to load {self._account / 'ca.crt'}: {error}") from error
+            raise ApiError(f"failed to load {ca}: {pem_problem(ca) or error}") from error
+
+
+def read_account(path: Path) -> str:
+    """Return the text of a file of the service account. Raises ValueError if it cannot be read."""
+    try:
+        return text_of(path.read_bytes()).strip()
+    except TextError as error:
+        raise ValueError(f"failed to read {path}: {error}") from None
+    except OSError as error:
+        raise ValueError(
+            f"failed to read {path} ({error}); set automountServiceAccountToken: true in the pod, "
+            "or add service_account=DIRECTORY"
+        ) from None
 
 
 async def _read(response: aiohttp.ClientResponse) -> bytearray:

@@ -32,7 +32,7 @@ from rpcfw.registry.remote import (
     store_backoff,
 )
 from rpcfw.registry.snapshots import SnapshotHub
-from rpcfw.registry.store_connection import TLS_OPTIONS, check_tls_files
+from rpcfw.registry.store_connection import TLS_OPTIONS, tls_context
 
 if TYPE_CHECKING:
     from rpcfw.registry.redis.store import RedisServer
@@ -244,7 +244,7 @@ def client_url(url: str, parts: SplitResult, options: dict[str, str]) -> str:
         raise ValueError(f"{shown!r}: {tls[0]} requires TLS; use the rediss:// scheme")
     if scheme == "rediss":
         # Check the files now: redis-py only reads them when it connects, and its errors do not name them.
-        check_tls_files(url, options)
+        tls_context(url, options)
     if "sentinel" not in options and (orphans := [name for name in _SENTINEL if name in options]):
         raise ValueError(
             f"{shown!r}: {orphans[0]} requires Sentinel; add sentinel=NAME with the name of the primary"

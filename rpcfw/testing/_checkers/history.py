@@ -203,11 +203,11 @@ class History:
         Raises:
             HistoryError: if a line is invalid or was written by a newer rpcfw. The message includes the line number.
         """
-        with Path(path).open("rb") as file:
+        with Path(path).open("rb", buffering=0) as file:
             try:
-                return cls.from_lines(lines_of(file.read))
+                return cls.from_lines(lines_of(file))
             except TextError as error:
-                raise HistoryError(str(error)) from error
+                raise HistoryError(f"{path}: {error}") from error
 
     def __iter__(self) -> Iterator[Operation]:
         return iter(self.operations)

@@ -3,12 +3,29 @@
 from __future__ import annotations
 
 import io
+from typing import Any
 
 import pytest
 
 from rpcfw._core.text.text_input import TextError, json_of, lines_of, text_of
 
 TEXT = '{"sku": "Bücher"}\n{"sku": "茶"}\n'
+
+
+class Pipe(io.RawIOBase):
+    """Returns at most `piece_bytes` for each read."""
+
+    def __init__(self, data: bytes, piece_bytes: int = 1024) -> None:
+        self.source = io.BytesIO(data)
+        self.piece_bytes = piece_bytes
+        self.reads = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        self.reads += 1
+        return self.source.readinto(memoryview(buffer)[: self.piece_bytes])
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
@@ -18,31 +35,53 @@ def test_text_decodes_the_same_for_every_byte_order_mark_and_line_ending(
 ) -> None:
     data = TEXT.replace("\n", line_end).encode(encoding)
     assert text_of(data) == TEXT
-    assert list(lines_of(io.BytesIO(data).read)) == TEXT.split("\n")
+    assert list(lines_of(Pipe(data))) == TEXT.splitlines()
 
 
-def test_lines_that_come_in_small_pieces_are_whole() -> None:
-    file = io.BytesIO(TEXT.replace("\n", "\r\n").encode())
-    assert list(lines_of(lambda _: file.read(3))) == TEXT.split("\n")
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("piece_bytes", [2, 3])
+def test_lines_that_come_in_small_pieces_are_whole(encoding: str, piece_bytes: int) -> None:
+    pipe = Pipe(TEXT.replace("\n", "\r\n").encode(encoding), piece_bytes)
+    assert list(lines_of(pipe)) == TEXT.splitlines()
 
 
-def test_files_joined_to_one_may_have_a_mark_each() -> None:
-    data = "1\n".encode("utf-8-sig") * 2
-    assert [json_of(line) for line in lines_of(io.BytesIO(data).read) if line] == [1, 1]
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_line_does_not_wait_for_later_input(encoding: str) -> None:
+    first = "1\n".encode(encoding)
+    pipe = Pipe(first * 2, len(first))
+    assert next(lines_of(pipe)) == "1"
+    assert pipe.reads == 1
 
 
-def test_a_legacy_code_page_is_rejected_with_its_line() -> None:
-    data = TEXT.replace("茶", "tea").encode("cp1252")
-    with pytest.raises(TextError) as caught:
-        text_of(b"\n" + data)
-    assert str(caught.value) == r'line 2: not UTF-8: {"sku": "B\xfccher"}; save it as UTF-8'
-    with pytest.raises(TextError, match=r"^line 2: not UTF-8"):
-        list(lines_of(io.BytesIO(b"\n" + data).read))
+def test_the_end_of_an_empty_input_is_read_only_once() -> None:
+    pipe = Pipe(b"")
+    assert list(lines_of(pipe)) == []
+    assert pipe.reads == 1
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_files_joined_to_one_may_have_a_mark_each(encoding: str) -> None:
+    data = "1\r\n".encode(encoding) * 2
+    assert text_of(data) == "1\n1\n"
+    assert list(lines_of(Pipe(data))) == ["1", "1"]
+
+
+@pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf"])
+@pytest.mark.parametrize("earlier_lines", [0, 1, 5000])
+def test_a_legacy_code_page_is_rejected_with_its_line_but_not_its_text(
+    start: bytes, earlier_lines: int
+) -> None:
+    data = start + b"tea\r\n" * earlier_lines + "hunter2ü\n".encode("cp1252")
+    message = f"^line {earlier_lines + 1}: not UTF-8; save it as UTF-8$"
+    with pytest.raises(TextError, match=message):
+        text_of(data)
+    with pytest.raises(TextError, match=message):
+        list(lines_of(Pipe(data)))
 
 
 def test_a_text_cut_off_within_a_character_is_rejected() -> None:
-    with pytest.raises(TextError, match="failed to decode the file as UTF-16; save it as UTF-8"):
-        text_of("ab".encode("utf-16")[:-1])
+    with pytest.raises(TextError, match=r"^line 2: not UTF-16-LE; save it as UTF-8$"):
+        text_of("a\nb".encode("utf-16")[:-1])
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import dataclasses
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
@@ -75,7 +74,7 @@ class BodyReader:
         if not media_type:
             raise HttpError(415, f"missing Content-Type header; send the header 'Content-Type: {JSON}'")
         if media_type == JSON:
-            return as_utf8(body, text_decoder(body, charset)).removeprefix(codecs.BOM_UTF8)
+            return as_utf8(body, text_decoder(body, charset))
         if media_type in MSGPACK:
             return body
         try:
