@@ -26,8 +26,8 @@ FORMS: dict[str, Save] = {
     "with text around it": lambda pem: b"\n subject: CN=x\n\n" + pem + b"\n\n",
 }
 UNREADABLE = (
-    "has no readable '-----BEGIN' line; "
-    "if it is PEM, save it as UTF-8 without a byte order mark, with LF or CRLF line endings"
+    "has no readable '-----BEGIN' line; OpenSSL cannot read UTF-16, CR line endings or a byte order mark "
+    "inside a file, so save it as plain UTF-8"
 )
 BROKEN: list[tuple[Save, str]] = [
     (

@@ -25,8 +25,8 @@ def pem_problem(*paths: str | os.PathLike[str] | None) -> str:
         if data.startswith(_DER):
             return f"{path} is in a binary format (DER or PKCS #12); convert it to PEM with openssl"
         if not _BEGIN.search(data):
-            fix = "if it is PEM, save it as UTF-8 without a byte order mark, with LF or CRLF line endings"
-            return f"{path} has no readable '-----BEGIN' line; {fix}"
+            causes = "OpenSSL cannot read UTF-16, CR line endings or a byte order mark inside a file"
+            return f"{path} has no readable '-----BEGIN' line; {causes}, so save it as plain UTF-8"
     return ""
 
 
