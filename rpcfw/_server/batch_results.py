@@ -9,7 +9,7 @@ These rules apply at every depth:
 | Part of a result | With `copy=True` |
 |---|---|
 | A built-in collection, a numpy array or a byte buffer | Copied |
-| A message, such as a model or a dataclass | Copied, but attributes that are not fields are shared |
+| A message, such as a model or a dataclass | Copied with all its attributes, whether or not they are fields |
 | An object that is passed by reference, is a service, or has a cleanup hook | Shared |
 | A SQLAlchemy row | Shared |
 | Another object from the standard library, such as a lock or a file | Shared |
@@ -20,8 +20,8 @@ These rules apply at every depth:
 | Any other object that defines `__new__` or `__del__` | Shared |
 | Any other object | Copied with all its attributes |
 
-If a result contains a reference cycle, or if `__deepcopy__` fails, only its collections, arrays, buffers and messages
-are copied.
+If `copy.deepcopy` fails for an object, or a result is too deep, only its collections, arrays, buffers and the fields of
+its messages are copied.
 """
 
 from __future__ import annotations
@@ -36,10 +36,22 @@ from collections import Counter, UserDict, UserList
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
+from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.interface.declare import RELEASE_HOOK
 from rpcfw._core.interface.implementation.lineage import hooks_of, lineage_of
 from rpcfw._core.interface.markers import is_service
-from rpcfw._core.snapshot import ROW, UNSENT, Copier, Found, copier_of, copy_with, slots_of, snapshot
+from rpcfw._core.snapshot import (
+    ROW,
+    UNSENT,
+    Copier,
+    FieldsRule,
+    Found,
+    copier_of,
+    copy_carefully,
+    copy_with,
+    slots_of,
+    snapshot,
+)
 from rpcfw._core.tree import node_of
 
 
@@ -126,6 +138,8 @@ class _BatchCopier(Copier):
         # Only the class itself knows how the attributes of such a collection relate to its items.
         if issubclass(cls, UserDict | UserList) or (issubclass(cls, dict | list) and not is_standard):
             return _deep_copy
+        if issubclass(cls, tuple) and class_kind_of(cls) and cls.__dictoffset__:
+            return _copy_named_tuple
         if (rule := super()._rule(cls)) is not None:
             return rule
         if is_standard or issubclass(cls, enum.Enum):
@@ -134,8 +148,13 @@ class _BatchCopier(Copier):
             return _deep_copy
         # A class with `__new__` may keep state outside its attributes, and `__del__` would run for each copy.
         if cls.__new__ is object.__new__ and not hasattr(cls, "__del__"):
-            return functools.partial(_copy_attributes, slots_of(cls))
+            return self._fields_rule(cls)
         return None
+
+    def _fields_rule(self, cls: type) -> FieldsRule:
+        """Return the rule that copies every attribute, such as a private one or one that `__post_init__` sets."""
+        keys = ... if cls.__dictoffset__ else None
+        return (), tuple(slots_of(cls)), keys
 
 
 @functools.lru_cache(maxsize=64)
@@ -144,24 +163,23 @@ def _copier_for(references: frozenset[Any]) -> Copier:
 
 
 def _copied(rules: Copier, result: object) -> object:
-    try:
+    with contextlib.suppress(Exception):  # this fast path fails for a reference cycle
         return copy_with(rules, [], result)
-    except Exception:
-        # The result has a reference cycle, or an object that cannot be copied. Fall back to `snapshot`, which handles
-        # cycles, and shares the instances of ordinary classes instead of copying them.
-        return snapshot(result, UNSENT)
+    with contextlib.suppress(Exception):
+        return copy_carefully(rules, result)
+    return snapshot(result, UNSENT)
 
 
 def _deep_copy(rules: Copier, found: Found, value: object) -> object:
     # `rules` and `found` are unused, but every rule of a `Copier` receives them.
-    return copy.deepcopy(value)
+    try:
+        return copy.deepcopy(value)
+    except Exception:  # for example, it holds a lock
+        return snapshot(value, UNSENT)
 
 
-def _copy_attributes(slots: list[Any], rules: Copier, found: Found, value: object) -> object:
-    new = object.__new__(type(value))
-    for slot in slots:
-        with contextlib.suppress(AttributeError):  # the slot is empty
-            slot.__set__(new, copy_with(rules, found, slot.__get__(value)))
-    if hasattr(value, "__dict__"):
-        vars(new).update(copy_with(rules, found, vars(value)))
+def _copy_named_tuple(rules: Copier, found: Found, value: tuple[object, ...]) -> object:
+    """Copy an instance of a named tuple's subclass, which can have attributes besides its items."""
+    new = tuple.__new__(type(value), rules.visit(rules, found, [*value]))
+    vars(new).update(rules.visit(rules, found, vars(value)))
     return new

@@ -4,8 +4,11 @@ import asyncio
 import collections
 import dataclasses
 import enum
+import functools
 import threading
+import typing
 
+import msgspec
 import numpy as np
 import pydantic
 import pytest
@@ -70,6 +73,126 @@ async def test_a_copy_is_independent_of_a_result_that_the_service_keeps(wrap, re
     assert [read(result)[0] for result in results] == [1.5, 2.5]
     assert [*map(type, results)] == [*map(type, kept)]
     assert not caplog.text
+
+
+@dataclasses.dataclass
+class Derived:
+    scores: object
+
+    def __post_init__(self):
+        self.best = self.scores[:1]
+
+
+@dataclasses.dataclass(frozen=True)
+class DerivedWithoutFields:
+    scores: dataclasses.InitVar[object]
+
+    def __post_init__(self, scores):
+        object.__setattr__(self, "best", scores[:1])
+
+
+class BestSlot:
+    __slots__ = ("best",)
+
+
+@dataclasses.dataclass(slots=True)
+class DerivedInSlot(BestSlot):
+    scores: object
+    __post_init__ = Derived.__post_init__
+
+
+@pydantic.dataclasses.dataclass
+class ValidatedDerived:
+    scores: object
+    __post_init__ = Derived.__post_init__
+
+
+class DerivedStruct(msgspec.Struct, dict=True):
+    scores: object
+    __post_init__ = Derived.__post_init__
+
+
+class Row(typing.NamedTuple):
+    scores: object
+
+
+class DerivedRow(Row):
+    def __init__(self, scores):
+        self.best = scores[:1]
+
+
+class Private(Scores):
+    _best: object = None
+
+    def model_post_init(self, context):
+        self._best = self.scores[:1]
+
+    @property
+    def best(self):
+        return self._best
+
+
+class Cached(Scores):
+    @functools.cached_property
+    def best(self):
+        return self.scores[:1]
+
+
+class Circular(Derived):
+    def __post_init__(self):
+        super().__post_init__()
+        self.root = self
+
+
+class Uncopyable:
+    def __deepcopy__(self, memo):
+        raise RuntimeError
+
+
+class WithUncopyable(Derived):
+    def __post_init__(self):
+        super().__post_init__()
+        self.graph = Uncopyable()
+
+
+@pytest.mark.parametrize(
+    "cls",
+    [
+        Derived,
+        DerivedWithoutFields,
+        DerivedInSlot,
+        ValidatedDerived,
+        DerivedStruct,
+        DerivedRow,
+        Private,
+        Cached,
+        Circular,
+        WithUncopyable,
+    ],
+)
+async def test_attributes_that_are_not_fields_are_copied(cls):
+    buffer = np.ones(2)
+    kept = cls(scores=buffer)
+    assert kept.best.base is buffer
+    result, _ = await batch_of_two(lambda: [kept] * 2, copy=True)
+    buffer[:] = 0
+    assert (type(result), result.best[0]) == (cls, 1)
+
+
+async def test_a_cycle_does_not_keep_ordinary_objects_from_being_copied():
+    buffer = np.ones(2)
+    result, _ = await batch_of_two(lambda: [Circular([Prediction(buffer)])] * 2, copy=True)
+    buffer[:] = 0
+    assert result.scores[0].scores[0] == 1
+    assert result.root is result
+
+
+async def test_an_attribute_that_is_too_deep_to_copy_does_not_keep_the_fields_from_being_copied():
+    kept = Derived(bytearray([1]))
+    kept.history = functools.reduce(lambda chain, _: Prediction(chain), range(20_000), None)
+    result, _ = await batch_of_two(lambda: [kept] * 2, copy=True)
+    kept.scores[0] = 0
+    assert result.scores[0] == 1
 
 
 async def test_without_copies_callers_receive_the_returned_objects(caplog):

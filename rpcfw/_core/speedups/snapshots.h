@@ -44,8 +44,9 @@ static PyObject *copied_record(PyObject *rules, PyObject *found, PyObject *value
     }
     if (copy == NULL || keys == Py_None) return copy;
     PyObject *state = PyObject_GenericGetDict(value, NULL);
-    if (state != NULL) Py_SETREF(state, PyDict_Copy(state));
-    for (Py_ssize_t i = 0; state != NULL && i < PyTuple_GET_SIZE(keys); i++) {
+    int copies_all = keys == Py_Ellipsis;
+    if (state != NULL) Py_SETREF(state, copies_all ? copied(rules, found, state) : PyDict_Copy(state));
+    for (Py_ssize_t i = 0; !copies_all && state != NULL && i < PyTuple_GET_SIZE(keys); i++) {
         PyObject *key = PyTuple_GET_ITEM(keys, i), *part = PyDict_GetItemWithError(state, key);
         if (part == NULL ? PyErr_Occurred() != NULL : copy_entry(rules, found, state, key, part) < 0) Py_CLEAR(state);
     }
