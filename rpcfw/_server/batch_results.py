@@ -101,7 +101,7 @@ def remote_objects_in(result: object, declared: object) -> Found:
     return [(each, interface) for each, interface in found if interface is not ROW]
 
 
-def has_cleanup_hook(cls: type) -> bool:
+def _has_cleanup_hook(cls: type) -> bool:
     """Return whether a class has an `on_release` method."""
     return bool(
         hooks_of(cls, lineage_of(cls), lambda each: inspect.isfunction(each) and RELEASE_HOOK.is_on(each))
@@ -132,7 +132,7 @@ class _BatchCopier(Copier):
     def _rule(self, cls: Any) -> Any:
         """Return the function that copies the instances of a class, or None if they are shared instead."""
         # Such an object may be passed by reference, so it must keep its identity.
-        if has_cleanup_hook(cls) or is_service(cls):
+        if _has_cleanup_hook(cls) or is_service(cls):
             return None
         is_standard = str(cls.__module__).partition(".")[0] in sys.stdlib_module_names
         # Only the class itself knows how the attributes of such a collection relate to its items.
@@ -166,7 +166,7 @@ def _copied(rules: Copier, result: object) -> object:
     with contextlib.suppress(Exception):  # this fast path fails for a reference cycle
         return copy_with(rules, [], result)
     with contextlib.suppress(Exception):
-        return copy_carefully(rules, result)
+        return copy_carefully(rules, [], result)
     return snapshot(result, UNSENT)
 
 

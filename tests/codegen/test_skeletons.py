@@ -118,7 +118,7 @@ TABLE = {
     "batching": (
         "0",
         {
-            "members": "@rpcfw.batched(max_size=1, max_wait_s=0.001)\n"
+            "members": "@rpcfw.batched(max_size=1, max_wait_s=0.001, copy=False)\n"
             "async def _many(self, ns: list[int]) -> list[str]: return [*map(str, ns)]",
             "use": "async def use(self, n): return await self._many(n)",
         },

@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import rpcfw
-from rpcfw._core.snapshot import copy_error, snapshot
+from rpcfw._core.snapshot import copier_of, copy_carefully, copy_error, snapshot
 
 
 @dataclasses.dataclass
@@ -67,12 +67,13 @@ LEAVES = [[1], {1}, {1: 2}, bytearray(b"a"), collections.Counter("a"), np.ones(2
 
 @settings(derandomize=True, deadline=None)
 @given(st.lists(st.sampled_from(WRAPPERS), max_size=4), st.sampled_from(LEAVES))
-@pytest.mark.parametrize("kept", [[object()], []], ids=["careful", "fast"])
-def test_a_copy_keeps_its_classes_and_values(kept, wrappers, leaf):
+@pytest.mark.parametrize("is_careful", [True, False], ids=["careful", "fast"])
+def test_a_copy_keeps_its_classes_and_values(is_careful, wrappers, leaf):
     value = leaf = copy.copy(leaf)
     for wrap in wrappers:
         value = wrap(value)
-    before, copied = repr(value), snapshot(value, kept=kept)
+    before = repr(value)
+    copied = copy_carefully(copier_of(Any), [], value) if is_careful else snapshot(value)
     if isinstance(leaf, np.ndarray):
         leaf.fill(0)
     else:

@@ -13,7 +13,7 @@ from rpcfw.auth import Login, Principal, public, requires
 from rpcfw.testing.memory import in_memory
 
 admin = requires("admin")
-batched = rpcfw.batched(max_size=2, max_wait_s=0.01)
+batched = rpcfw.batched(max_size=2, max_wait_s=0.01, copy=False)
 LOGIN = Login(lambda call: Principal(call.metadata["user"], {call.metadata["user"]}))
 exits = []
 

@@ -203,7 +203,7 @@ def test_the_type_of_an_argument_is_checked_at_startup(sent, expected, problem):
         ("@guard(positive)\n async def _go(self): ...", "not a remote"),
         ("@guard(positive)\n @rpcfw.local\n async def go(self): ...", "not a remote"),
         (
-            "@rpcfw.batched(max_size=1, max_wait_s=0)\n @guard(positive)\n def _go(self, items): ...",
+            "@rpcfw.batched(max_size=1, max_wait_s=0, copy=False)\n @guard(positive)\n def _go(self, items): ...",
             "not a remote",
         ),
         ("\n@guard(positive)\ndef go(amount): ...", "not a remote"),

@@ -165,7 +165,7 @@ ROWS = {
     "in_process": offloaded("@rpcfw.in_process", IN_PROCESS, ["under wrapping", "under hiding"]),
     "on_process_start": needs("@rpcfw.on_process_start", "must take only `self`|must be a plain"),
     "batched": Row(
-        Method("@rpcfw.batched(max_size=1, max_wait_s=0)", body="return [str(amount)]"),
+        Method("@rpcfw.batched(max_size=1, max_wait_s=0, copy=False)", body="return [str(amount)]"),
         gives("[-5]"),
         errors=PLACEMENTS.keys() - {"under hiding"},
         fix="rename it",

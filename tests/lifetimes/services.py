@@ -178,13 +178,13 @@ class Worker:
             result.times.update({f"time {place}": time for place in range(TIMES)})
         return result
 
-    @rpcfw.batched(max_size=2, max_wait_s=0.005)
+    @rpcfw.batched(max_size=2, max_wait_s=0.005, copy=False)
     async def _batch(self, numbers):
         with self._running_batch():
             await self.loop.pause(f"batch {numbers}")
             return self._results(numbers)
 
-    @rpcfw.batched(max_size=2, max_wait_s=0.005)
+    @rpcfw.batched(max_size=2, max_wait_s=0.005, copy=False)
     def _thread_batch(self, numbers):
         with self._running_batch():
             self.loop.pause_thread(f"batch {numbers}")

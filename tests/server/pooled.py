@@ -65,7 +65,7 @@ class Work:
     async def batch(self, folder: str) -> None:
         await self._batch(folder)
 
-    @rpcfw.batched(max_size=1, max_wait_s=0)
+    @rpcfw.batched(max_size=1, max_wait_s=0, copy=False)
     def _batch(self, folders: list[str]) -> list[None]:
         work(folders[0])
         return [None]

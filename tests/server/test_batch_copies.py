@@ -1,4 +1,4 @@
-"""`batched(copy=...)` decides whether callers receive copies, regardless of who else holds the results."""
+"""`batched(copy=...)` decides whether callers receive copies."""
 
 import asyncio
 import collections
@@ -273,14 +273,11 @@ def test_the_object_of_a_cancelled_call_is_released_unless_another_caller_receiv
     assert "batch" not in caplog.text
 
 
-def test_by_default_only_a_skipped_cleanup_hook_is_reported(caplog):
-    class Room:
-        async def read(self) -> None: ...
-
-    closed_after_a_timeout(None, lambda: [Room(), Room()])
-    assert "batch" not in caplog.text
-    assert closed_after_a_timeout(None, lambda: [Handle(), Handle()]) == [0, 0]
-    assert "pass copy=True or copy=False" in caplog.text
+def test_omitting_copy_explains_both_choices():
+    with pytest.raises(
+        TypeError, match=r"copy=True if the method reuses a buffer .* copy=False if each result is new"
+    ):
+        rpcfw.batched(max_size=1, max_wait_s=0)
 
 
 def test_copy_must_be_a_boolean():

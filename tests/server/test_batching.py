@@ -31,7 +31,7 @@ class Doubler:
     async def double(self, number: int) -> int:
         return await self._double_many(number)
 
-    @rpcfw.batched(max_size=3, max_wait_s=10)
+    @rpcfw.batched(max_size=3, max_wait_s=10, copy=False)
     async def _double_many(self, numbers):
         self.batches.append((round(now()) if self.cost_s else None, numbers))
         try:
@@ -44,7 +44,7 @@ class Doubler:
 
 def batcher(function, max_size=2, max_wait_s=0):
     class Model:
-        @rpcfw.batched(max_size=max_size, max_wait_s=max_wait_s)
+        @rpcfw.batched(max_size=max_size, max_wait_s=max_wait_s, copy=False)
         async def run(self, items):
             return function(items)
 
@@ -193,7 +193,7 @@ async def test_a_method_may_consume_its_list_and_return_an_array():
 
 async def test_a_blocking_method_runs_in_a_thread():
     class Model:
-        @rpcfw.batched(max_size=8, max_wait_s=0)
+        @rpcfw.batched(max_size=8, max_wait_s=0, copy=False)
         def run(self, items):
             return [(len(items), threading.current_thread() is threading.main_thread())] * len(items)
 
@@ -219,7 +219,7 @@ def test_instances_have_separate_batches_and_keep_no_state_between_event_loops()
 
 async def test_a_method_that_calls_itself_fails_instead_of_waiting_forever():
     class Model:
-        @rpcfw.batched(max_size=1, max_wait_s=0)
+        @rpcfw.batched(max_size=1, max_wait_s=0, copy=False)
         async def run(self, items):
             return [await self.run(0)]
 
@@ -233,7 +233,7 @@ async def test_a_method_that_calls_itself_fails_instead_of_waiting_forever():
 def test_invalid_options_are_rejected(option):
     ((name, value),) = option.items()
     with pytest.raises(ValueError, match=f"{name} must be .* got {value}"):
-        rpcfw.batched(**{"max_size": 1, "max_wait_s": 0, **option})
+        rpcfw.batched(**{"max_size": 1, "max_wait_s": 0, "copy": False, **option})
 
 
 @pytest.mark.parametrize(
@@ -248,13 +248,13 @@ def test_invalid_options_are_rejected(option):
 )
 def test_unsuitable_methods_are_rejected(method, hint):
     with pytest.raises(InterfaceError, match=hint):
-        rpcfw.batched(max_size=1, max_wait_s=0)(method)
+        rpcfw.batched(max_size=1, max_wait_s=0, copy=False)(method)
 
 
 def test_a_batched_remote_method_is_rejected_at_startup():
     @rpcfw.service
     class Model:
-        @rpcfw.batched(max_size=2, max_wait_s=0)
+        @rpcfw.batched(max_size=2, max_wait_s=0, copy=False)
         async def embed(self, texts: list[str]) -> list[int]:
             return [1] * len(texts)
 
@@ -264,7 +264,7 @@ def test_a_batched_remote_method_is_rejected_at_startup():
 
 async def test_after_reply_explains_that_a_batch_has_no_call():
     class Mailer:
-        @rpcfw.batched(max_size=1, max_wait_s=0)
+        @rpcfw.batched(max_size=1, max_wait_s=0, copy=False)
         async def send(self, items):
             rpcfw.after_reply(print)
 

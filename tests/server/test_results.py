@@ -311,19 +311,19 @@ class Missing(Exception):
     keys: list
 
 
-async def test_a_batch_copies_errors_and_reused_arrays_but_not_the_objects_that_it_keeps():
+async def test_a_batch_copies_errors_and_reused_arrays():
     buffer, error = np.ones(2), Missing([])
     kept = Order(buffer[:1])
 
     class Loader:
-        @rpcfw.batched(max_size=4, max_wait_s=60)
+        @rpcfw.batched(max_size=4, max_wait_s=60, copy=True)
         async def load(self, keys):
             return [error, Order(buffer), buffer, kept]
 
     failed, new, bare, loaded = await asyncio.gather(*map(Loader().load, range(4)), return_exceptions=True)
     buffer[:] = 2
     error.keys.append(1)
-    assert (failed, new.id[0], bare[0], loaded is kept) == (Missing([]), 1, 1, True)
+    assert (failed, new.id[0], bare[0], loaded.id[0]) == (Missing([]), 1, 1, 1)
 
 
 async def test_the_return_value_of_a_compensation_is_not_checked_as_the_result_of_its_step(tmp_path):
@@ -538,18 +538,16 @@ def test_a_deadline_does_not_interrupt_storing_an_outcome():
 
 
 @pytest.mark.parametrize("buffer", [np.ones(1), bytearray([1]), memoryview(bytearray([1]))], ids=type)
-async def test_a_batch_copies_buffers_for_duplicates_and_beside_an_object_that_it_keeps(buffer):
-    session = Order(np.zeros(1))
-
+async def test_a_batch_copies_buffers_for_duplicates(buffer):
     class Model:
-        @rpcfw.batched(max_size=2, max_wait_s=60)
+        @rpcfw.batched(max_size=2, max_wait_s=60, copy=True)
         async def run(self, keys):
-            return [(session, Order(buffer))] * 2
+            return [Order(buffer)] * 2
 
     results = await asyncio.gather(*map(Model().run, range(2)))
     buffer[0] = 2
-    assert [(own is session, order.id[0]) for own, order in results] == [(True, 1)] * 2
-    assert results[0][1] is not results[1][1]
+    assert [order.id[0] for order in results] == [1, 1]
+    assert results[0] is not results[1]
 
 
 @rpcfw.service
@@ -645,7 +643,7 @@ class Prediction:
 
 async def batch_of_two(results):
     class Model:
-        @rpcfw.batched(max_size=2, max_wait_s=60)
+        @rpcfw.batched(max_size=2, max_wait_s=60, copy=True)
         async def run(self, keys):
             return results()
 
@@ -669,10 +667,9 @@ async def test_a_batch_copies_each_view_of_a_reused_array(wrap, read):
 
 
 async def test_two_callers_of_a_batch_do_not_share_a_new_object():
-    kept = []
-    first, second = await batch_of_two(lambda: [{"tags": [], "kept": kept}] * 2)
+    first, second = await batch_of_two(lambda: [{"tags": []}] * 2)
     first["tags"].append(1)
-    assert (second["tags"], second["kept"] is kept) == ([], True)
+    assert second["tags"] == []
 
 
 @pytest.mark.parametrize("cls", [httpx.Headers, collections.UserDict])
@@ -858,10 +855,12 @@ async def test_a_copied_result_keeps_the_target_of_its_weak_references_alive():
         assert (await client.stub(Reader).read()).line.id == 1
 
 
-async def test_a_batch_warns_about_a_view_that_it_cannot_copy(caplog):
+async def test_a_batch_copies_a_view_in_a_cycle():
     class Cyclic:
         def __init__(self, scores):
             self.scores, self.root = scores, self
 
-    await batch_of_two(lambda: [*map(Cyclic, np.ones((2, 1)))])
-    assert "Cyclic with a view" in caplog.text
+    buffer = np.ones((2, 1))
+    result, _ = await batch_of_two(lambda: [*map(Cyclic, buffer)])
+    buffer[:] = 0
+    assert result.root.scores[0] == 1
