@@ -3,6 +3,7 @@
 import asyncio
 import atexit
 import os
+import random
 import signal
 import threading
 import time
@@ -158,14 +159,37 @@ class CountedWeights(Weights):
         return len(_constructed)
 
 
-@rpcfw.service
-class Index:
-    """Has state that depends on the process, as the hash of a string does."""
+class Dice(random.Random):
+    @classmethod
+    def from_state(cls, state: list[int]) -> "Dice":
+        dice = cls()
+        dice.setstate((cls.VERSION, tuple(state), None))
+        return dice
 
+
+rpcfw.register_type(Dice, list[int], encode=lambda dice: [*dice.getstate()[1]], decode=Dice.from_state)
+
+
+@rpcfw.service
+class Lottery:
     def __init__(self) -> None:
-        self.table = {os.getpid(): bytes(2 << 20)}
-        self.tables = [self.table]
+        self.samplers = {"main": random.Random()}
 
     @rpcfw.in_process
-    def check(self) -> tuple[bool, bool]:
-        return os.getpid() in self.table, self.tables[0] is self.table
+    def draw(self) -> float:
+        return self.samplers["main"].random()
+
+    @rpcfw.in_process
+    def draw_with(self, seed: int) -> float:
+        return random.Random(seed).random()
+
+    @rpcfw.in_process
+    def advance(self, generator: Dice) -> Dice:
+        generator.random()
+        return generator
+
+
+class PreparedLottery(Lottery):
+    @rpcfw.on_process_start
+    def create_samplers(self) -> None:
+        self.samplers["main"] = random.Random()

@@ -14,7 +14,17 @@ import pytest
 import rpcfw
 import rpcfw.http
 from rpcfw.testing.memory import in_memory
-from tests.server.pooled import CountedWeights, EagerWeights, Handles, Index, SlowToCopy, Weights, Work
+from tests.server.pooled import (
+    CountedWeights,
+    Dice,
+    EagerWeights,
+    Handles,
+    Lottery,
+    PreparedLottery,
+    SlowToCopy,
+    Weights,
+    Work,
+)
 
 ONE = rpcfw.Limits(processes=1, block_threshold_s=None)
 KINDS = [
@@ -194,16 +204,27 @@ async def test_a_pool_process_has_the_weights_that_were_loaded_before_serving():
 
 
 @pytest.mark.slow
-async def test_state_that_depends_on_the_process_is_recreated():
-    async with in_memory(Index(), limits=ONE, timeout_s=60) as client:
-        assert await client.stub(Index).check() == (True, True)
+async def test_a_pool_process_does_not_run_the_constructor():
+    async with in_memory(CountedWeights(), limits=ONE, timeout_s=60) as client:
+        assert await client.stub(Weights).first() == 0
 
 
 @pytest.mark.slow
-async def test_queued_calls_do_not_each_run_the_constructor():
-    (service := CountedWeights()).weights[0] = 7
-    async with in_memory(service, limits=ONE, timeout_s=60) as client:
-        assert max(await asyncio.gather(*(client.stub(Weights).first() for _ in range(30)))) < 10
+async def test_only_a_generator_in_the_state_of_a_service_is_rejected(caplog):
+    async with in_memory(Lottery(), limits=ONE, timeout_s=60) as client:
+        stub = client.stub(Lottery)
+        with pytest.raises(rpcfw.RpcError):
+            await stub.draw()
+        assert "the Random in Lottery.samplers is not copied" in caplog.text
+        expected = Dice(7)
+        assert await stub.draw_with(7) == expected.random()
+        assert (await stub.advance(Dice(7))).random() == expected.random()
+
+
+@pytest.mark.slow
+async def test_a_start_hook_can_replace_a_generator():
+    async with in_memory(PreparedLottery(), limits=ONE, timeout_s=60) as client:
+        assert 0 <= await client.stub(Lottery).draw() < 1
 
 
 BROKEN_PIPES = """
