@@ -1,0 +1,1 @@
+"""A bank's services and coordinators, which listen on free ports."""

@@ -1,0 +1,61 @@
+BEGIN TRANSACTION;
+CREATE TABLE rpcfw_instances (
+	id VARCHAR(200) NOT NULL, 
+	application VARCHAR(200) NOT NULL, 
+	expires_at BIGINT NOT NULL, 
+	PRIMARY KEY (id)
+);
+INSERT INTO "rpcfw_instances" VALUES('relay-8d9001d32c6a703d95921a77115050f33dd823d3f1730bd35215dcbecad6dc20','0-00018bcfe56825e453ebb8df80c1198364',0);
+INSERT INTO "rpcfw_instances" VALUES('database','018bcfe5682c5fc1b296b73ca37c9c43',0);
+CREATE TABLE rpcfw_outbox (
+	number INTEGER NOT NULL, 
+	id VARCHAR(200) NOT NULL, 
+	application VARCHAR(200) NOT NULL, 
+	format INTEGER NOT NULL, 
+	topic VARCHAR(200) NOT NULL, 
+	message_key VARCHAR(200) NOT NULL, 
+	body BLOB NOT NULL, 
+	sent_at BIGINT NOT NULL, 
+	due_at BIGINT NOT NULL, 
+	error TEXT NOT NULL, 
+	PRIMARY KEY (number)
+);
+INSERT INTO "rpcfw_outbox" VALUES(1,'018bcfe5686e2a0737c7fb085dbc251f','shop',1,'shop.sold','rice',X'A472696365',1700000000110,0,'');
+CREATE TABLE rpcfw_outbox_keys (
+	id VARCHAR(200) NOT NULL, 
+	delete_at BIGINT, 
+	PRIMARY KEY (id)
+);
+INSERT INTO "rpcfw_outbox_keys" VALUES('rice',1700003600110);
+CREATE TABLE rpcfw_steps (
+	id VARCHAR(200) NOT NULL, 
+	format INTEGER NOT NULL, 
+	transaction_id VARCHAR(200) NOT NULL, 
+	state VARCHAR(200) NOT NULL, 
+	busy_until BIGINT NOT NULL, 
+	arguments BLOB, 
+	result BLOB, 
+	metadata BLOB, 
+	delete_at BIGINT, 
+	PRIMARY KEY (id)
+);
+INSERT INTO "rpcfw_steps" VALUES('018bcfe5683f0d7ed54f94d283df0c0f',1,'order-7','undone',0,X'81A3736B75A3746561',NULL,NULL,8007200000074);
+INSERT INTO "rpcfw_steps" VALUES('018bcfe56853ab15f37bb3c8fca6e357',1,'order-7','undone',0,X'81A3736B75A3746561',NULL,NULL,8007200000088);
+CREATE TABLE rpcfw_transactions (
+	id VARCHAR(200) NOT NULL, 
+	application VARCHAR(200) NOT NULL, 
+	format INTEGER NOT NULL, 
+	instance VARCHAR(200) NOT NULL, 
+	state TEXT NOT NULL, 
+	error TEXT NOT NULL, 
+	started_at BIGINT NOT NULL, 
+	request TEXT, 
+	delete_at BIGINT, 
+	PRIMARY KEY (id, application)
+);
+INSERT INTO "rpcfw_transactions" VALUES('order-7','shop',1,'0-00018bcfe56825e453ebb8df80c1198364','{"gid":"order-7","timeout_s":30.0,"action":"undo","outcome":"aborted","branches":[{"name":"018bcfe56853ab15f37bb3c8fca6e357","method":"shop.Stock/take","is_pending":false,"trouble":"","note":"step","rows":["018bcfe5682c5fc1b296b73ca37c9c43.ad6c762a","mem://local","","returned"]}],"owner":"018bcfe5684aa197cf71b003d197b656","attempt":2,"abort_reason":{"step":"","code":"UNKNOWN","message":"LookupError; see the server''s log for details"}}','',1700000000081,NULL,8007200000094);
+CREATE INDEX ix_rpcfw_transactions_delete_at ON rpcfw_transactions (delete_at);
+CREATE INDEX ix_rpcfw_steps_delete_at ON rpcfw_steps (delete_at);
+CREATE INDEX ix_rpcfw_outbox_message_key ON rpcfw_outbox (message_key, due_at);
+CREATE INDEX ix_rpcfw_outbox_keys_delete_at ON rpcfw_outbox_keys (delete_at);
+COMMIT;
