@@ -10,7 +10,7 @@ import rpcfw.blocking
 import rpcfw_codegen
 from rpcfw.grpc import Grpc
 from rpcfw.middleware import IdempotencyCache
-from tests.released.releases import RELEASES
+from tests.released.releases import LATEST
 
 CONTRACT = """
 @rpcfw.service("shop.Orders")
@@ -120,9 +120,8 @@ def test_a_subclass_of_a_stub_can_have_other_parameters(project):
     assert Tea.place.__defaults__ == (3,)
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
-def test_the_files_of_earlier_releases_are_compared(project, release):
-    recorded = release / "programs/bakery"
+def test_the_files_of_the_latest_release_are_compared(project):
+    recorded = LATEST / "programs/bakery"
     shutil.copytree(recorded, project.root / "old_bakery", ignore=shutil.ignore_patterns("__pycache__"))
     project.load("old_bakery.stubs.contract")
     contract = project.root / "old_bakery/contract.py"

@@ -362,18 +362,6 @@ def import_file(name: str, path: Path) -> ModuleType:
     return module
 
 
-def serve_scenes(scenes: ModuleType, shop: Any) -> Any:
-    """Return the server for a release's scenes, created by their `serve` function if they have one."""
-    import rpcfw
-
-    return getattr(scenes, "serve", rpcfw.serve)(shop)
-
-
-def client_options(scenes: ModuleType, name: str) -> dict[str, Any]:
-    """Return the arguments of `rpcfw.connect` that a scene requires."""
-    return getattr(scenes, "CLIENT_OPTIONS", {}).get(name, {})
-
-
 async def record(scenes: ModuleType, name: str) -> list[Said]:
     """Play a scene between a real client and a real server, with a listener between them."""
     import rpcfw
@@ -388,7 +376,7 @@ async def record(scenes: ModuleType, name: str) -> list[Said]:
             writer.write(data)
         writer.close()
 
-    async with serve_scenes(scenes, scenes.Shop()) as server:
+    async with scenes.serve(scenes.Shop()) as server:
 
         async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             back, there = await asyncio.open_connection(server.endpoint.host, server.endpoint.port)
@@ -397,7 +385,7 @@ async def record(scenes: ModuleType, name: str) -> list[Said]:
 
         between = await asyncio.start_server(accept, "127.0.0.1", 0)
         host, port = between.sockets[0].getsockname()
-        async with rpcfw.connect(f"tcp://{host}:{port}", **client_options(scenes, name)) as client:
+        async with rpcfw.connect(f"tcp://{host}:{port}", **scenes.CLIENT_OPTIONS.get(name, {})) as client:
             await scenes.SCENES[name](client)
             for _ in range(20):
                 await asyncio.sleep(0.01)  # let in-flight data arrive

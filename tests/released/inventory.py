@@ -1,7 +1,7 @@
 """The public API as plain data: modules, names, parameters, fields, values, commands and flags.
 
-`python -m tests.released.inventory FOLDER` records `inventory.json` and `modules.json` for the imported rpcfw.
-`current` describes the names of a recorded inventory as they are today, and `missing` compares the two.
+`python -m tests.released.inventory FOLDER` records `inventory.json` for the imported rpcfw.
+`current` describes the names of a recorded inventory as they are today, and `breaking_changes` compares the two.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ import functools
 import importlib
 import inspect
 import json
-import pkgutil
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-DOCS = Path(__file__).parents[2] / "docs/reference"
-ENTRY_POINTS = {"rpcfw.reflection": ("Reflection",), "rpcfw.cli.main": ("app", "main")}
-"""Names that programs import although docs/reference/api.md does not list them."""
-BUILT_BY_RPCFW = ("rpcfw.connection",)
-"""Modules whose classes only rpcfw itself instantiates: their names count, their signatures do not."""
+import pydantic
+import typer.main
+
+from rpcfw._cli.main import app
+
+API_PAGE = Path(__file__).parents[2] / "docs/reference/api.md"
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
@@ -41,42 +41,15 @@ def take() -> dict[str, Any]:
 
 
 def current(released: Mapping[str, Any]) -> dict[str, Any]:
-    """Return today's description of the names in a release's inventory, omitting those that no longer exist.
-
-    Modules are imported by name and read with `getattr`, so lazy import aliases are found too.
-    """
+    """Return today's description of the names in a release's inventory, omitting those that no longer exist."""
     return {
         "modules": {module: _describe_names(module, names) for module, names in released["modules"].items()},
         "commands": dict(_commands()),
     }
 
 
-def defining_modules() -> dict[str, dict[str, str]]:
-    """Return `{defining module: {name: public path}}` for the documented names.
-
-    Constants and type aliases have no `__module__` of their own, so they are listed under their public module.
-    """
-    public = [(module, name) for module, names in _documented_names().items() for name in names]
-    public += [(module, name) for module, names in ENTRY_POINTS.items() for name in names]
-    found: dict[str, dict[str, str]] = {}
-    renamed = _table_rows("deprecated-names.md")
-    for old, new, place in (row for row in renamed if len(row) == 3):
-        if inspect.ismodule(pkgutil.resolve_name(place[0])):  # the other rows rename parameters
-            public += [(place[0], old[0]), (place[0], new[0])]
-    for module, name in public:
-        value = getattr(importlib.import_module(module), name)
-        origin = getattr(value, "__module__", None) or module
-        if not origin.startswith("rpcfw") or getattr(sys.modules[origin], name, None) is not value:
-            origin = module
-        found.setdefault(origin, {}).setdefault(name, f"{module}.{name}")
-    for old, place in (row for row in renamed if len(row) == 2):
-        module, _, name = old[0].rpartition(".")
-        found.setdefault(module, {})[name] = f"{place[0]}.{name}"
-    return found
-
-
-def missing(released: Mapping[str, Any], today: Mapping[str, Any]) -> list[str]:
-    """Return one line for each API that the new inventory has lost."""
+def breaking_changes(released: Mapping[str, Any], today: Mapping[str, Any]) -> list[str]:
+    """Return one line for each part of the API that was removed, or whose signature or default has changed."""
     problems = [
         f"{module}.{name}: {problem}"
         for module, names in released["modules"].items()
@@ -95,20 +68,11 @@ def missing(released: Mapping[str, Any], today: Mapping[str, Any]) -> list[str]:
 # ------------------------------------------------------------------------------------------------ recording
 
 
-def _table_rows(page: str) -> list[list[list[str]]]:
-    """Return the code spans in each cell of each table row of a documentation page."""
-    return [
-        [re.findall(r"`([\w.]+)`", cell) for cell in line.strip("|").split("|")]
-        for line in (DOCS / page).read_text().splitlines()
-        if line.startswith("| `")
-    ]
-
-
 def _documented_names() -> dict[str, list[str]]:
     """Return the names in docs/reference/api.md, by module."""
     found: dict[str, list[str]] = {}
-    for (module,), names, *_ in _table_rows("api.md"):
-        found.setdefault(module, []).extend(names)
+    for module, names in re.findall(r"(?m)^\| `([\w.]+)` \|([^|]*)", API_PAGE.read_text()):
+        found.setdefault(module, []).extend(re.findall(r"`([\w.]+)`", names))
     return found
 
 
@@ -124,8 +88,6 @@ def _describe_names(module_name: str, names: Iterable[str]) -> dict[str, Any]:
             raise
         return {}
     present = [name for name in sorted(names) if hasattr(module, name)]
-    if module_name in BUILT_BY_RPCFW:
-        return {name: {"kind": "name"} for name in present}
     return {name: _describe(getattr(module, name)) for name in present}
 
 
@@ -221,14 +183,28 @@ def _parameters(function: Callable[..., Any]) -> list[list[str | None]] | None:
     ]
 
 
-def _shown(value: Any) -> str:
-    return _ADDRESS.sub("", repr(value))
+def _shown(value: object) -> str:
+    """Return the `repr` of a value. An object with options omits its defaults, so that it can gain options."""
+    if isinstance(value, pydantic.BaseModel):
+        options = value.model_dump(exclude_defaults=True)
+    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
+        options = {}
+        for field in dataclasses.fields(value):
+            if field.init and getattr(value, field.name) != _default_of(field):
+                options[field.name] = getattr(value, field.name)
+    else:
+        return _ADDRESS.sub("", repr(value))
+    arguments = ", ".join(f"{name}={_shown(option)}" for name, option in options.items())
+    return f"{type(value).__name__}({arguments})"
+
+
+def _default_of(field: dataclasses.Field[object]) -> object:
+    if field.default_factory is dataclasses.MISSING:
+        return field.default
+    return field.default_factory()
 
 
 def _commands() -> Iterator[tuple[str, Any]]:
-    import typer.main
-    from rpcfw.cli.main import app
-
     def walk(command: Any, path: str) -> Iterator[tuple[str, Any]]:
         yield path, [_command_parameter(parameter) for parameter in command.params]
         for name, inner in getattr(command, "commands", {}).items():
@@ -246,6 +222,7 @@ def _command_parameter(parameter: Any) -> dict[str, Any]:
         "several": bool(parameter.multiple if not is_argument else parameter.nargs != 1),
         "required": bool(parameter.required),
         "environment": parameter.envvar,
+        "default": _shown(parameter.default),
     }
 
 
@@ -282,10 +259,7 @@ def _differences(old: Mapping[str, Any], new: Mapping[str, Any] | None) -> Itera
 def parameter_differences(
     old: list[list[str | None]] | None, new: list[list[str | None]] | None
 ) -> Iterator[str]:
-    """Yield the parameter changes that break existing calls.
-
-    A renamed parameter must keep its position and still accept its old name.
-    """
+    """Yield the parameter changes that break existing calls, or change their meaning."""
     if old is None or new is None:
         return
     if [
@@ -312,6 +286,8 @@ def parameter_differences(
                 yield f"the parameter {name} is missing"
             elif default is not None and named.get(name, default) is None:
                 yield f"the parameter {name} had a default and has none"
+            elif default is not None and named.get(name, default) != default:
+                yield f"the default of {name} was {default} and is {named[name]}"
         if kind in ("POSITIONAL_OR_KEYWORD", "POSITIONAL_ONLY"):
             here = placed[place] if place < len(placed) else None
             if here is None and not takes_more:
@@ -352,6 +328,8 @@ def _command_differences(old: list[dict[str, Any]], new: list[dict[str, Any]]) -
 def _narrower(name: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]:
     if new["required"] and not old["required"]:
         yield f"{name} may no longer be left out"
+    elif not old["required"] and old["default"] != new["default"]:
+        yield f"the default of {name} was {old['default']} and is {new['default']}"
     if old["several"] and not new["several"]:
         yield f"{name} may no longer be given several times"
     if old["takes_value"] != new["takes_value"]:
@@ -375,6 +353,4 @@ def as_text(inventory: Mapping[str, Any]) -> str:
 
 
 if __name__ == "__main__":
-    folder = Path(sys.argv[1])
-    (folder / "inventory.json").write_text(as_text(take()))
-    (folder / "modules.json").write_text(json.dumps(defining_modules(), indent=1, sort_keys=True) + "\n")
+    Path(sys.argv[1], "inventory.json").write_text(as_text(take()))

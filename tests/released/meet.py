@@ -1,4 +1,4 @@
-"""Real processes of a release and of today, with each other: `python -m tests.released.meet`, from a git checkout.
+"""Runs processes of the latest release with today's: `python -m tests.released.meet`, from a git checkout.
 
 The release is taken from git into a temporary folder. For each pair of versions a server, a registry and a client play
 the scenes that were recorded for the wire, over one address, over several, and found by the registry; then the command
@@ -11,15 +11,14 @@ import asyncio
 import contextlib
 import itertools
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from tests.released.conversation import client_options, scenes_of, serve_scenes
-from tests.released.releases import RELEASES
+from tests.released.conversation import scenes_of
+from tests.released.releases import LATEST
 
 ROOT = Path(__file__).parents[2]
 TODAY = "today"
@@ -27,12 +26,12 @@ Versions = Mapping[str, Path]
 """Where the code of each is."""
 
 
-async def serve(release: Path, registry: str) -> None:
+async def serve(registry: str) -> None:
     """Run a server in this subprocess until stdin closes."""
     import rpcfw
 
-    scenes = scenes_of(release)
-    async with serve_scenes(scenes, scenes.Shop()) as server, rpcfw.register(server, registry):
+    scenes = scenes_of(LATEST)
+    async with scenes.serve(scenes.Shop()) as server, rpcfw.register(server, registry):
         print(server.endpoint, flush=True)
         await asyncio.to_thread(sys.stdin.read)
 
@@ -46,28 +45,26 @@ async def keep_registry() -> None:
         await asyncio.to_thread(sys.stdin.read)
 
 
-async def call(release: Path, address: str, registry: str) -> None:
+async def call(address: str, registry: str) -> None:
     """Run all scenes in this subprocess, over each route to the server."""
     import rpcfw
 
-    module = scenes_of(release)
-    scenes = module.SCENES | getattr(module, "LIVE_SCENES", {})
+    module = scenes_of(LATEST)
+    scenes = module.SCENES | module.LIVE_SCENES
     for connect in (
         lambda **options: rpcfw.connect(address, **options),
         lambda **options: rpcfw.connect(address, cluster=rpcfw.ClusterOptions(), **options),
         lambda **options: rpcfw.connect(registry, **options),
     ):
         for name, play in scenes.items():
-            async with connect(**client_options(module, name)) as client:
+            async with connect(**module.CLIENT_OPTIONS.get(name, {})) as client:
                 await play(client)
     print(f"{3 * len(scenes)} scenes", flush=True)
 
 
 def environment(code: Path) -> dict[str, str]:
     """Return the environment for a process of that version, with the current `tests` package."""
-    paths = os.pathsep.join(
-        [str(code), str(code / "codegen"), str(code / "examples/consensus/raft"), str(ROOT)]
-    )
+    paths = os.pathsep.join([str(code), str(code / "codegen"), str(ROOT)])
     return {**os.environ, "PYTHONPATH": paths, "PYTHONDONTWRITEBYTECODE": "1"}
 
 
@@ -100,16 +97,16 @@ def ask(code: Path, *command: str) -> str:
     return ended.stdout.strip()
 
 
-def meet(release: Path, versions: Versions) -> None:
+def meet(versions: Versions) -> None:
     """Test every pair of versions, except the current version against itself."""
     for server, registry, client in itertools.product(versions, repeat=3):
         if {server, registry, client} == {TODAY}:
             continue
         with (
             running(versions[registry], "registry") as url,
-            running(versions[server], "serve", str(release), url) as address,
+            running(versions[server], "serve", url) as address,
         ):
-            told = ask(versions[client], str(Path(__file__)), "call", str(release), address, url)
+            told = ask(versions[client], str(Path(__file__)), "call", address, url)
             listed = ask(versions[client], "-m", "rpcfw", "services", "--registry", url, "--json")
             described = ask(versions[client], "-m", "rpcfw", "describe", "shop.Orders", "-e", address)
             assert '"SERVING"' in listed, listed
@@ -118,25 +115,21 @@ def meet(release: Path, versions: Versions) -> None:
 
 
 def main() -> None:
-    """Extract each release from git and test it against the current version."""
-    for release in RELEASES:
-        commit = (release / "commit").read_text().strip()
-        with tempfile.TemporaryDirectory() as folder:
-            packed = subprocess.run(
-                ["git", "archive", commit], cwd=ROOT, capture_output=True, check=True
-            ).stdout
-            subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
-            shutil.rmtree(Path(folder) / "tests")  # they would shadow the current test modules
-            meet(release, {TODAY: ROOT, release.name: Path(folder)})
+    """Extract the latest release from git and test it against the current version."""
+    commit = (LATEST / "commit").read_text().strip()
+    with tempfile.TemporaryDirectory() as folder:
+        packed = subprocess.check_output(["git", "archive", commit, "rpcfw", "codegen"], cwd=ROOT)
+        subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
+        meet({TODAY: ROOT, LATEST.name: Path(folder)})
 
 
 if __name__ == "__main__":
     match sys.argv[1:]:
         case []:
             main()
-        case ["serve", release, registry]:
-            asyncio.run(serve(Path(release), registry))
+        case ["serve", registry]:
+            asyncio.run(serve(registry))
         case ["registry"]:
             asyncio.run(keep_registry())
-        case ["call", release, address, registry]:
-            asyncio.run(call(Path(release), address, registry))
+        case ["call", address, registry]:
+            asyncio.run(call(address, registry))

@@ -1,5 +1,6 @@
-"""The releases that are kept here: a folder each."""
+"""The recorded releases, a folder each. Only the latest has programs and exchanges, and the others have stored data."""
 
 from pathlib import Path
 
-RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/inventory.json"))
+RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("r20*/commit"))
+LATEST = RELEASES[-1]

@@ -25,8 +25,8 @@ from examples.transactions.replicated_log import LogMachine
 from examples.transactions.scheme import GID
 from examples.transactions.shop import coordinators, servers
 from rpcfw.naming import NamingRegistry, replicated
+from rpcfw.raft import Member, MemberOptions, Sessions, salvage
 from rpcfw.storage import FileStorage
-from rpcfw_raft import Member, MemberOptions, Sessions, salvage
 
 VOTERS = [f"tcp://member-{number}.invalid:7000" for number in (1, 2, 3)]
 SOLE_VOTER = VOTERS[0]

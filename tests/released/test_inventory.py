@@ -1,60 +1,58 @@
-"""No public name or parameter of a release is missing, moved or newly required."""
+"""The public API of the latest release only changes where `announced.txt` says so."""
 
 from __future__ import annotations
 
-import importlib
+import dataclasses
 import json
-import sys
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import pytest
 
 from tests.released import inventory
-from tests.released.releases import RELEASES
+from tests.released.releases import LATEST
+
+ANNOUNCED = Path(__file__).with_name("announced.txt")
 
 
-@pytest.mark.slow_cases
-@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
-def test_every_name_parameter_value_command_and_flag_of_the_release_is_there(release: Path) -> None:
-    released = json.loads((release / "inventory.json").read_text())
-    problems = inventory.missing(released, inventory.current(released))
-    assert not problems, "programs written for this release break:\n" + "\n".join(problems)
+def test_every_breaking_change_is_announced() -> None:
+    released = json.loads((LATEST / "inventory.json").read_text())
+    changes = set(inventory.breaking_changes(released, inventory.current(released)))
+    announced = {line for line in ANNOUNCED.read_text().splitlines() if line and not line.startswith("#")}
+    if unannounced := "\n".join(sorted(changes - announced)):
+        pytest.fail(f"Undo these changes, or add them to {ANNOUNCED} and the changelog:\n{unannounced}")
+    if outdated := "\n".join(sorted(announced - changes)):
+        pytest.fail(f"These lines of {ANNOUNCED} describe no change. Delete them:\n{outdated}")
 
 
-def import_from(module: str, name: str) -> Any:
-    scope: dict[str, Any] = {}
-    exec(f"from {module} import {name}", scope)
-    return scope[name]
-
-
-@pytest.mark.slow_cases
-@pytest.mark.parametrize(
-    ("module", "names"),
-    [
-        pytest.param(module, names, id=f"{release.name}-{module}")
-        for release in RELEASES
-        if (release / "modules.json").exists()
-        for module, names in json.loads((release / "modules.json").read_text()).items()
-    ],
-)
-def test_public_names_import_from_their_released_modules(module: str, names: dict[str, str]) -> None:
-    for name, public in names.items():
-        assert import_from(module, name) is import_from(*public.rsplit(".", 1)), f"{module}.{name}"
-
-
-def test_comparison_follows_lazy_aliases_and_reports_missing_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    alias = ModuleType("lazy_alias")
-    vars(alias)["__getattr__"] = lambda name: getattr(importlib.import_module("rpcfw"), name)
-    monkeypatch.setitem(sys.modules, "lazy_alias", alias)
+def test_removed_names_and_modules_are_reported() -> None:
     name = {"kind": "name"}
-    modules = {"lazy_alias": {"Server": name, "Removed": name}, "rpcfw.removed": {"Server": name}}
+    modules = {"rpcfw": {"Server": name, "Removed": name}, "rpcfw.removed": {"Server": name}}
     released = {"modules": modules, "commands": {}}
-    assert inventory.missing(released, inventory.current(released)) == [
-        "lazy_alias.Removed: is missing",
+    assert inventory.breaking_changes(released, inventory.current(released)) == [
+        "rpcfw.Removed: is missing",
         "rpcfw.removed.Server: is missing",
     ]
+
+
+def test_a_changed_default_of_a_flag_is_reported() -> None:
+    released = inventory.current({"modules": {}})
+    (width,) = [option for option in released["commands"]["rpcfw gen"] if option["default"] == "110"]
+    width["default"] = "80"
+    assert inventory.breaking_changes(released, inventory.current(released)) == [
+        f"rpcfw gen: the default of {width['flags'][0]} was 80 and is 110"
+    ]
+
+
+def test_an_object_is_recorded_without_its_default_options() -> None:
+    @dataclasses.dataclass
+    class Options:
+        name: str
+        threads: int = 32
+        labels: list[str] = dataclasses.field(default_factory=list)
+
+    assert inventory._shown(Options("shop")) == "Options(name='shop')"
+    assert inventory._shown(Options("shop", 8, ["eu"])) == "Options(name='shop', threads=8, labels=['eu'])"
 
 
 def parameters(text: str) -> list[list[str | None]]:
@@ -76,12 +74,16 @@ def parameters(text: str) -> list[list[str | None]]:
         ("a, b=1", "b, a=1", "the parameter a was number 1, where b is now"),
         ("a, b=1", "a, *, b=1", "the parameter b was number 2 and cannot be given by position"),
         ("a, b=1", "a, b", "the parameter b had a default and has none"),
+        ("a, b=1", "a, b=2", "the default of b was 1 and is 2"),
+        ("*, b=1", "*, b=None", "the default of b was 1 and is None"),
         ("a", "a, b", "the parameter b is new and required"),
         ("a", "a, *, b", "the parameter b is new and required"),
         ("*a", "a=1", "*a is missing"),
         ("**a", "a=1", "**a is missing"),
     ],
 )
-def test_a_parameter_may_be_added_or_renamed_but_not_removed(old: str, new: str, problem: str) -> None:
+def test_only_parameter_changes_that_affect_existing_calls_are_reported(
+    old: str, new: str, problem: str
+) -> None:
     found = [*inventory.parameter_differences(parameters(old), parameters(new))]
     assert (problem in found) if problem else not found

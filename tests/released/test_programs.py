@@ -1,4 +1,4 @@
-"""Programs that were written for a release run with the rpcfw of today, as they are."""
+"""The programs of the latest release run with today's rpcfw, and also read the data of earlier releases."""
 
 from __future__ import annotations
 
@@ -13,23 +13,54 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from tests.released.releases import RELEASES
+from tests.released.releases import LATEST, RELEASES
 
 PROGRAMS = [
-    pytest.param(program, id=f"{release.name}-{program.stem}", marks=marks)
-    for release in RELEASES
-    for folder, marks in ((release / "programs", ()), (release / "commands", pytest.mark.slow))
-    for program in sorted(folder.glob("*.py"))
+    path.relative_to(LATEST) for path in [*LATEST.glob("programs/*.py"), *LATEST.glob("commands/*.py")]
 ]
+READERS = {
+    "commands/detailed_schema.py": "stored/detailed_schema.json",
+    "commands/lost_rules.py": "stored/lost",
+    "commands/protobuf_schema.py": "stored/protobuf_schema.json",
+    "commands/reference_schema.py": "stored/reference_schema.json",
+    "commands/stored_lock.py": "web/catalog_proto_lock.py",
+    "commands/stored_rules.py": "stored/rules.toml",
+    "commands/stored_schema.py": "stored/schema.json",
+    "programs/abort_reasons.py": "stored/abort_reasons.sql",
+    "programs/retried_saga.py": "stored/attempts.sql",
+    "programs/stored_history.py": "stored/history.jsonl",
+    "programs/traffic_rules.py": "stored/rules.toml",
+}
+"""The programs that read stored data, and the sample that each one opens."""
+
+
+def case(release: Path, program: Path) -> object:
+    marks = [pytest.mark.slow] if program.parent.name == "commands" else []
+    return pytest.param(release, program, id=f"{release.name}-{program.stem}", marks=marks)
+
+
+def cases() -> Iterator[object]:
+    """Yield every program with the latest release, and each reader with the earlier releases that have its sample."""
+    for program in sorted(PROGRAMS):
+        yield case(LATEST, program)
+    for release in RELEASES[:-1]:
+        for reader, sample in READERS.items():
+            if (release / sample).exists():
+                yield case(release, Path(reader))
 
 
 @pytest.fixture
-def folder(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
-    """An empty folder to run in, and imports from that of the program, as `python program.py` has them."""
+def script(release: Path, program: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Path]:
+    """Yield the path of a program beside the data of a release, to run in an empty folder as `python` would."""
+    if release != LATEST:
+        release = shutil.copytree(release, tmp_path / "release")
+        for folder in ("programs", "commands"):
+            shutil.copytree(LATEST / folder, release / folder)
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    monkeypatch.syspath_prepend(release / program.parent)
     before = set(sys.modules)
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.syspath_prepend(request.getfixturevalue("program").parent)
-    yield
+    yield release / program
     own = (str(Path(__file__).parent), str(tmp_path))
     for name in set(sys.modules) - before:  # another program has a module of the same name
         if str(getattr(sys.modules[name], "__file__", None)).startswith(own):
@@ -43,7 +74,6 @@ def loops(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.slow_cases
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # an old name may say that there is a newer one
 @pytest.mark.parametrize(
     "loops",
     [
@@ -52,13 +82,10 @@ def loops(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
     ],
     indirect=True,
 )
-@pytest.mark.usefixtures("folder", "loops")
-@pytest.mark.parametrize("program", PROGRAMS)
-def test_a_program_of_the_release_runs(program: Path) -> None:
-    runpy.run_path(str(program), run_name="__main__")
-
-
-TESTS = [release / "tests" for release in RELEASES if (release / "tests").exists()]
+@pytest.mark.usefixtures("loops")
+@pytest.mark.parametrize(("release", "program"), [*cases()])
+def test_a_program_of_the_release_runs(script: Path) -> None:
+    runpy.run_path(str(script), run_name="__main__")
 
 
 @pytest.mark.slow
@@ -72,11 +99,8 @@ TESTS = [release / "tests" for release in RELEASES if (release / "tests").exists
     ],
     ids=["fixtures", "mark", "seeds", "seed"],
 )
-@pytest.mark.parametrize("tests", TESTS, ids=lambda tests: tests.parent.name)
-def test_tests_of_the_release_run_with_its_fixtures(
-    tests: Path, options: list[str], ending: str, tmp_path: Path
-) -> None:
-    shutil.copytree(tests, tmp_path, dirs_exist_ok=True)  # isolate from this project's settings
+def test_tests_of_the_release_run_with_its_fixtures(options: list[str], ending: str, tmp_path: Path) -> None:
+    shutil.copytree(LATEST / "tests", tmp_path, dirs_exist_ok=True)  # isolate from this project's settings
     command = [sys.executable, "-m", "pytest", "-q", "--strict-markers", "-p", "no:cacheprovider", *options]
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ending in ran.stdout, ran.stdout

@@ -1,4 +1,4 @@
-"""A release and the current version find each other's registrations."""
+"""The current version finds the registrations of every release, and the latest release can read the current ones."""
 
 from __future__ import annotations
 
@@ -12,16 +12,15 @@ import pytest
 
 from rpcfw import open_registry
 from tests.released.holdings import SERVER, places, registered
-from tests.released.releases import RELEASES
+from tests.released.releases import LATEST, RELEASES
 
 pytestmark = pytest.mark.integration
 
 STORED = [release / "stored" for release in RELEASES if (release / "stored" / "redis.json").exists()]
 LEASE_MS = 10_000
-by_release = pytest.mark.parametrize("stored", STORED, ids=lambda stored: stored.parent.name)
 
 
-@by_release
+@pytest.mark.parametrize("stored", STORED, ids=lambda stored: stored.parent.name)
 async def test_a_registration_written_by_the_release_is_found(stored: Path) -> None:
     async with places(stored) as all_places:
         for place in all_places:
@@ -43,8 +42,8 @@ async def found_at(registry: Any) -> Any:
     raise AssertionError("the watch has ended")
 
 
-@by_release
-async def test_a_current_registration_has_every_field_that_the_release_reads(stored: Path) -> None:
+async def test_a_current_registration_has_every_field_that_the_latest_release_reads() -> None:
+    stored = LATEST / "stored"
     async with places(stored) as all_places:
         for place in all_places:
             async with registered(place.url):

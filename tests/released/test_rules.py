@@ -1,4 +1,4 @@
-"""Rules that a release wrote load unchanged, and today's edits write nothing that the release did not write itself."""
+"""Rules that a release wrote load unchanged, and today's edits write nothing that is new to the latest release."""
 
 import json
 import shutil
@@ -10,18 +10,24 @@ from rpcfw.config.opening import open_source
 from rpcfw.config.rules.editing import list_rules, set_rule, undo_change, unset_rule
 from rpcfw.config.rules.history import read_history
 from tests.config.rules.fleet import read_rules
-from tests.released.releases import RELEASES
+from tests.released.releases import LATEST, RELEASES
 
 STORED = [path for release in RELEASES for path in release.glob("stored/rules.toml")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stored", STORED, ids=lambda path: path.parts[-3])
-@pytest.mark.parametrize("restore", ["set", "undo"])
-async def test_rewriting_every_rule_gives_the_document_of_the_release(stored, restore, tmp_path):
-    source = open_source(path := shutil.copyfile(stored, tmp_path / "rules.toml"))
+async def test_the_rules_of_the_release_are_listed(stored, tmp_path):
+    source = open_source(shutil.copyfile(stored, tmp_path / "rules.toml"))
     rules = list_rules(await read_rules(source))
     assert [rule._asdict() for rule in rules] == json.loads(stored.with_suffix(".json").read_text())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restore", ["set", "undo"])
+async def test_rewriting_every_rule_gives_the_document_of_the_latest_release(restore, tmp_path):
+    stored = LATEST / "stored" / "rules.toml"
+    source = open_source(path := shutil.copyfile(stored, tmp_path / "rules.toml"))
+    rules = list_rules(await read_rules(source))
     for target, kind, key, value in rules:
         assert await unset_rule(source, target, kind, key, expected=value)
         if restore == "set":

@@ -16,8 +16,8 @@ from examples.consensus.store.machine import StoreMachine
 from examples.transactions.contract import Coordinator
 from examples.transactions.shop.servers import connect_to
 from rpcfw import naming
+from rpcfw.raft import Sessions, restore
 from rpcfw.storage import FileStorage
-from rpcfw_raft import Sessions, restore
 from tests.released import state
 from tests.released.releases import RELEASES
 

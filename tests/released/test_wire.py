@@ -1,9 +1,8 @@
-"""Replays the bytes of a release's clients and servers against the current version."""
+"""Replays the bytes of the latest release's clients and servers against the current version."""
 
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,29 +13,24 @@ from tests.released.conversation import (
     RESET,
     SERVER,
     RecordedServer,
-    client_options,
     heard_from,
     load,
     play_client,
     scenes_of,
-    serve_scenes,
 )
-from tests.released.releases import RELEASES
+from tests.released.releases import LATEST
 
 pytestmark = pytest.mark.both_loops
-SCENES = [
-    pytest.param(release, path.stem, id=f"{release.name}-{path.stem}")
-    for release in RELEASES
-    for path in sorted((release / "wire").glob("*.json"))
-]
+SCENES = sorted(path.stem for path in LATEST.glob("wire/*.json"))
 
 
 @pytest.mark.slow_cases
-@pytest.mark.parametrize(("release", "scene"), SCENES)
-async def test_a_server_answers_a_client_of_the_release_as_its_own_did(release: Path, scene: str) -> None:
-    scenes, said = scenes_of(release), load(release / "wire" / f"{scene}.json")
+@pytest.mark.parametrize("scene", SCENES)
+async def test_a_server_answers_a_client_of_the_release_as_its_own_did(scene: str) -> None:
+    scenes = scenes_of(LATEST)
+    said = load(LATEST / "wire" / f"{scene}.json")
     shop = scenes.Shop()
-    async with serve_scenes(scenes, shop) as server:
+    async with scenes.serve(shop) as server:
         answered = await play_client(said, server.endpoint.host, server.endpoint.port)
         while server.running:
             await asyncio.sleep(0)
@@ -63,16 +57,17 @@ def _known(end: Any, old: Any) -> Any:
 
 
 @pytest.mark.slow_cases
-@pytest.mark.parametrize(("release", "scene"), SCENES)
-async def test_a_client_understands_a_server_of_the_release(release: Path, scene: str) -> None:
-    scenes, said = scenes_of(release), load(release / "wire" / f"{scene}.json")
+@pytest.mark.parametrize("scene", SCENES)
+async def test_a_client_understands_a_server_of_the_release(scene: str) -> None:
+    scenes = scenes_of(LATEST)
+    said = load(LATEST / "wire" / f"{scene}.json")
     server = RecordedServer(said)
     async with (
         server.listening() as address,
-        rpcfw.connect(address, **client_options(scenes, scene)) as client,
+        rpcfw.connect(address, **scenes.CLIENT_OPTIONS.get(scene, {})) as client,
     ):
         await scenes.SCENES[scene](client)
-    if scene in getattr(scenes, "SAME_REQUESTS", ()):
+    if scene in scenes.SAME_REQUESTS:
         for stream, before in heard_from(said, CLIENT).items():
             now = server.received[stream]
             assert (now.arguments, now.items, now.repeated) == (

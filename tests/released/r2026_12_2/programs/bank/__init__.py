@@ -1,1 +1,0 @@
-"""The modules of docs/transactions-own.md, with free ports in place of the fixed ones."""

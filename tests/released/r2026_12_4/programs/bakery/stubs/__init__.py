@@ -1,8 +1,0 @@
-"""Client stubs and server skeletons of `bakery.contract`; edit the interface, not this file.
-
-Made by `rpcfw gen tests/released/r2026_12_4/programs/bakery/contract.py -o tests/released/r2026_12_4/programs/bakery/stubs`.
-"""
-
-from .contract import CounterBlockingStub, CounterSkeleton, CounterStub, is_sold_out
-
-__all__ = ["CounterBlockingStub", "CounterSkeleton", "CounterStub", "is_sold_out"]

@@ -1,1 +1,0 @@
-"""Modules generated from .proto files."""
