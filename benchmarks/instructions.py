@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
 import dataclasses
 import functools
 import gc
@@ -221,8 +220,7 @@ def _run_side(role: str, *arguments: str) -> None:
     import uvloop
 
     for module, name, value in _PATIENCE:
-        with contextlib.suppress(ImportError):
-            setattr(importlib.import_module(module), name, value)
+        setattr(importlib.import_module(module), name, value)
     uvloop.run((_serve if role == "serve" else _call)(*arguments))
 
 

@@ -70,7 +70,7 @@ class Echo:
     async def batched(self, value: int) -> int:
         return await self._batch(value)
 
-    @rpcfw.batched(max_size=IN_FLIGHT, max_wait_s=0.002)
+    @rpcfw.batched(max_size=IN_FLIGHT, max_wait_s=0.002, copy=False)
     def _batch(self, values: list[int]) -> list[int]:
         return self._model(values)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import collections
 import contextlib
 import functools
-import inspect
 import json
 import time
 from collections.abc import AsyncIterator
@@ -46,9 +45,6 @@ from rpcfw.middleware import IdempotencyCache, around
 
 TOTAL_S: collections.defaultdict[str, float] = collections.defaultdict(float)
 """The time spent in each method."""
-
-_COPY = {"copy": True} if "copy" in inspect.signature(rpcfw.batched).parameters else {}
-"""The checkout under measurement may be older than this argument. It then uses its default."""
 
 
 async def return_value() -> int:
@@ -115,7 +111,7 @@ class BatchedOrders:
     async def list_new(self, limit: int) -> list[Order]:
         return await self._create_many(limit)
 
-    @rpcfw.batched(max_size=16, max_wait_s=0.002, **_COPY)
+    @rpcfw.batched(max_size=16, max_wait_s=0.002, copy=True)
     async def _create_many(self, limits: list[int]) -> list[list[Order]]:
         return [new_models(limit) for limit in limits]
 

@@ -11,9 +11,9 @@ from pathlib import Path
 from benchmarks.processes import ROOT
 from benchmarks.regressions.errors import ComparisonError
 
-OLDEST_VERSION = (0, 3)
-"""Earlier releases lack features that the workloads use."""
-RELEASES_HINT = "The commit of each release is in tests/released/*/commit."
+OLDEST_VERSION = (0, 11)
+"""The workloads use the API of this release."""
+RELEASES_HINT = "The last folder in tests/released has the latest release in its file `commit`."
 _NOT_SOURCES = shutil.ignore_patterns(".git", ".venv*", ".*_cache", ".hypothesis", "__pycache__", "*.so")
 
 

@@ -136,7 +136,7 @@ def test_the_options_select_the_comparisons(arguments, loads, bursts):
 
 @pytest.fixture
 def repository(tmp_path, monkeypatch):
-    """Replace the checkout with a repository that has the tags v0.2.0 and v0.10.0."""
+    """Replace the checkout with a repository that has the tags v0.9.0 and v0.11.0."""
 
     def git(*arguments):
         settings = ["-c", "user.name=Test", "-c", "user.email=test@example.com"]
@@ -144,7 +144,7 @@ def repository(tmp_path, monkeypatch):
 
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")
     git("init")
-    for version in ("0.2.0", "0.10.0"):
+    for version in ("0.9.0", "0.11.0"):
         (tmp_path / "pyproject.toml").write_text(f'[project]\nversion = "{version}"\n')
         git("add", ".")
         git("commit", "-m", version)
@@ -158,10 +158,10 @@ def repository(tmp_path, monkeypatch):
     [
         ("", "Run `make compare RELEASE=COMMIT`"),
         ("--release v9", "RELEASE=v9 is not a commit"),
-        ("--release v0.2.0", "(0.2.0) is too old for the workloads. Use 0.3 or later"),
-        ("--release v0.10.0 --candidate nowhere", "--candidate nowhere was not found"),
-        ("--release v0.10.0 --only grpc 5MB", "--only grpc 5MB matches no load"),
-        ("--release v0.10.0 --json nowhere/out.json", "--json nowhere/out.json cannot be written"),
+        ("--release v0.9.0", "(0.9.0) is too old for the workloads. Use 0.11 or later"),
+        ("--release v0.11.0 --candidate nowhere", "--candidate nowhere was not found"),
+        ("--release v0.11.0 --only grpc 5MB", "--only grpc 5MB matches no load"),
+        ("--release v0.11.0 --json nowhere/out.json", "--json nowhere/out.json cannot be written"),
     ],
 )
 def test_bad_input_is_rejected_before_the_installation(monkeypatch, capsys, arguments, message):
