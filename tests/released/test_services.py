@@ -20,9 +20,14 @@ SERVICES = (
     *(Health, NameService, Reflection, StatisticsService),
     *(Peer, Admin, Replica, RegistryLeader, branches_of("shop.Stock")),
 )
+NEVER_CALLED = {
+    "raft.Replica.failures_until",  # only called on a member that lacks `compare`
+}
+"""The methods that the latest release serves, but never calls on the current version. They may be removed."""
 
 
 def test_no_change_of_a_built_in_service_breaks_the_release() -> None:
     released = json.loads((LATEST / "stored" / "services_of_rpcfw.json").read_text())["services"]
     today = [service_schema(spec_of(service)) for service in SERVICES]
-    assert not [change.message for change in compare_all(released, today) if change.breaking]
+    breaking = [change.message for change in compare_all(released, today) if change.breaking]
+    assert not [message for message in breaking if message.partition(":")[0] not in NEVER_CALLED]
