@@ -58,7 +58,7 @@ faults-upgrade: env-test ## restart the members of a @replicated service under l
 	@$(RUN) tests.faults.upgrade $(ARGS)
 faults-transactions: env-test ## kill the shop's servers at each crash point (ROUNDS=3)
 	@$(RUN) tests.faults.transactions --rounds $(or $(ROUNDS),3) $(ARGS)
-faults-sagas: servers env-test ## audit a sharded saga shop after kills (KILLS=50), pauses, a deployment and database faults (ARGS='--upgrade-from 19664b71' starts on that release)
+faults-sagas: servers env-test ## audit a sharded saga shop after kills (KILLS=50), pauses, a deployment and database faults (ARGS='--upgrade-from eedcc5f3' starts on that release)
 	@$(RUN) tests.faults.sagas --kills $(KILLS) $(ARGS)
 faults-coordinators: env-test ## kill or stop the leader of three transaction coordinators (FAILOVERS=100)
 	@$(RUN) tests.faults.coordinators --failovers $(FAILOVERS) $(ARGS)
