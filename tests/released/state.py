@@ -230,7 +230,7 @@ async def record_transactions(work: Path, target: Path, *, is_replicated: bool) 
                 await asyncio.to_thread(query, work / "stock.db", insert)
                 await coordinator.begin(gid, 3600.0, "ada")
                 scheme = gid.partition("-")[0]
-                stock = to_stock.stub(servers.SHOPS.get(f"{scheme}-legacy", servers.SHOPS[scheme]).Stock)
+                stock = to_stock.stub(servers.SHOPS.get(f"{scheme}-coordinated", servers.SHOPS[scheme]).Stock)
                 await getattr(rpcfw.with_options(stock, metadata={GID: gid}), method)(gid, 2)
                 if gid.endswith("decided"):
                     assert await coordinator.decide(gid, True) == "committed"
