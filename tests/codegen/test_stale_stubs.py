@@ -1,4 +1,4 @@
-"""A stub that is older than its interface works correctly, or fails at import and names `rpcfw gen`."""
+"""A stub that is older than its interface fails at import and names `rpcfw gen`."""
 
 import re
 import shutil
@@ -8,8 +8,6 @@ import pytest
 import rpcfw
 import rpcfw.blocking
 import rpcfw_codegen
-from rpcfw.grpc import Grpc
-from rpcfw.middleware import IdempotencyCache
 from tests.released.releases import RELEASES
 
 CONTRACT = """
@@ -38,9 +36,16 @@ def stale(project, after, before=BEFORE):
         'sku: str, amount: int, *, note: str = ""',
         'sku: str, amount: int = 1, *, note: str = "", shop: str',
         "sku: str, amount: int = 1",
+        'sku: str, amount: int = 1, *, note: str = "", shop: str = "main"',
+        'sku: str, amount: int = 2, *, note: str = ""',
+        'sku: str, amount: float = 1.0, *, note: str = ""',
+        'sku: str = "", amount: int = 1, *, note: str = ""',
+        'sku: str, *, amount: int = 1, note: str = ""',
+        'sku: str, amount: int = 1, note: str = ""',
+        'product: str, amount: int = 1, *, note: str = ""',
     ],
 )
-def test_a_stub_that_would_send_a_wrong_value_fails_at_import(project, parameters):
+def test_a_stub_with_other_parameters_fails_at_import(project, parameters):
     with pytest.raises(
         rpcfw.InterfaceError, match=r"stubs.contract is out of date: shop.Orders.place .*rpcfw gen"
     ):
@@ -64,11 +69,23 @@ def test_a_removed_method_names_the_generator(project):
         stale(project, BEFORE.replace("place", "order"))
 
 
-def test_a_method_is_compared_although_its_python_name_has_changed(project):
+def test_a_stub_works_without_a_method_that_was_added(project):
+    stubs = stale(project, BEFORE + "    async def order(self) -> None: ...\n")
+    assert not hasattr(stubs.OrdersStub, "order")
+
+
+def test_a_method_that_only_keeps_its_wire_name_fails_at_import(project):
     renamed = BEFORE.replace("async def place", '@rpcfw.method(name="place")\n    async def order')
-    assert stale(project, renamed).OrdersStub.place
-    with pytest.raises(rpcfw.InterfaceError, match="now takes"):
-        stale(project, renamed.replace("note", "coupon"))
+    with pytest.raises(rpcfw.InterfaceError, match=r"Orders.order is missing .* has 'place' .*rpcfw gen"):
+        stale(project, renamed)
+
+
+def test_a_default_that_varies_names_a_fix_that_works(project):
+    varying = "import time\n" + CONTRACT.format("since: int = time.time_ns() // 1000")
+    with pytest.raises(rpcfw.InterfaceError, match=r"now has the default since=\d+ .*declare None"):
+        stale(project, varying.replace("1000", "2000"), varying)
+    fixed = CONTRACT.format("since: int | None = None")
+    assert stale(project, fixed, fixed).OrdersStub
 
 
 def test_methods_with_similar_names_are_kept_apart(project):
@@ -78,38 +95,13 @@ def test_methods_with_similar_names_are_kept_apart(project):
         stale(project, both.replace("second", "third"), both)
 
 
-@pytest.mark.parametrize(
-    ("parameters", "received"),
-    [
-        (
-            'sku: str, amount: int = 1, *, note: str = "", shop: str = "main"',
-            "sku=tea amount=1 note= shop=main",
-        ),
-        ('sku: str, amount: int = 2, *, note: str = "none"', "sku=tea amount=2 note=none"),
-        ('sku: str = "", *, amount: int = 1, note: str = ""', "sku=tea amount=1 note="),
-    ],
-)
-@pytest.mark.parametrize("scheme", ["tcp", "grpc"])
-def test_a_stub_that_still_fits_uses_the_current_defaults(project, parameters, received, scheme):
-    stubs = stale(project, CONTRACT.format(parameters))
-    service = project.loaded("contract").Orders()
-    with (
-        rpcfw.blocking.serve(service, protocols=[Grpc()], middleware=[IdempotencyCache()]) as server,
-        rpcfw.blocking.connect(f"{scheme}://127.0.0.1:{server.endpoint.port}") as client,
-    ):
-        assert stubs.OrdersBlockingStub(client).place("tea") == received
-        assert client.run(lambda: stubs.OrdersStub(client.client).place("tea")) == received
-
-
-async def test_a_renamed_required_parameter_works_with_a_warning(project, caplog):
-    stubs = stale(project, BEFORE.replace("sku", "product"))
-    (warning,) = caplog.messages
-    assert re.search(r"now receives 'sku' as 'product'.*rpcfw gen", warning)
+async def test_a_stub_uses_the_current_types(project):
+    stubs = stale(project, BEFORE.replace("sku: str", "sku: int"))
     async with (
         rpcfw.serve(project.loaded("contract").Orders()) as server,
         rpcfw.connect(server.endpoint) as client,
     ):
-        assert await stubs.OrdersStub(client).place(sku="tea") == "product=tea amount=1 note="
+        assert await stubs.OrdersStub(client).place(7) == "sku=7 amount=1 note="
 
 
 def test_a_subclass_of_a_stub_can_have_other_parameters(project):

@@ -102,7 +102,7 @@ class Scenario:
             return self.new.load("stubs").ShopStub
         except Exception as error:
             shown = "".join(traceback.format_exception_only(error))
-            if "rpcfw gen" not in shown or self.pair.edit == "append optional parameter":
+            if "rpcfw gen" not in shown:
                 self.outcome.violations["import of the stale stub"] = repr(error)
             return None
 
