@@ -70,13 +70,10 @@ class Watchdog:
             if self._ticks != last_ticks:
                 last_ticks, checks_without_tick = self._ticks, 0
                 continue
-            frame = sys._current_frames().get(loop_thread_id)
-            if not _is_starting_thread(frame):
-                checks_without_tick += 1
-                # `==` reports each blocked iteration only once.
-                if checks_without_tick == _CHECKS_PER_THRESHOLD:
-                    self._report(frame)
-            del frame  # it would keep the handler's variables alive
+            checks_without_tick += 1
+            # `==` reports each blocked iteration only once.
+            if checks_without_tick == _CHECKS_PER_THRESHOLD:
+                self._report(sys._current_frames().get(loop_thread_id))
 
     def _report(self, frame: FrameType | None) -> None:
         self.reports += 1
@@ -106,12 +103,3 @@ class Watchdog:
                 return name
             frame = frame.f_back
         return "code outside of any handler"
-
-
-def _is_starting_thread(frame: FrameType | None) -> bool:
-    """Return whether the loop waits for a new thread. That is slow on a busy machine, and users cannot avoid it."""
-    while frame is not None:
-        if frame.f_code.co_qualname == "Thread.start":
-            return True
-        frame = frame.f_back
-    return False

@@ -10,7 +10,6 @@ import pytest
 
 import rpcfw
 from rpcfw._cli.serve.log import LineFormatter
-from rpcfw._server.watchdog import Watchdog
 
 THRESHOLD_S = 0.05
 
@@ -74,16 +73,3 @@ async def test_a_handler_that_blocks_a_thread_of_its_own_is_not_reported(reporte
         blocked: bool = await client.stub(Sleeper).block_in_a_thread()  # type: ignore[misc]  # a plain def; the stub is async
     assert not blocked
     assert not reported.messages
-
-
-async def test_waiting_for_a_thread_to_start_is_not_reported(caplog) -> None:
-    class SlowToStart(threading.Thread):
-        def _bootstrap(self):
-            threading.Event().wait(THRESHOLD_S * 6)
-            super()._bootstrap()
-
-    watchdog = Watchdog(THRESHOLD_S, {})
-    watchdog.start()
-    SlowToStart().start()
-    watchdog.stop()
-    assert not [record for record in caplog.records if "_started.wait" in record.stack_info]
