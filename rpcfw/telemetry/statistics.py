@@ -39,7 +39,8 @@ from rpcfw.telemetry.outcomes import OTHER, declared_name
 from rpcfw.transport.forks import close_on_fork
 
 STATISTICS = "rpcfw.Statistics"
-WRONG_TOKEN = "the token is missing or wrong"
+WRONG_TOKEN = "rpcfw_wrong_token"
+"""The error detail that marks a missing or wrong token, and so shows the console that a server has statistics."""
 BOUNDS_S = tuple(0.00002 * 1.25**step for step in range(70))
 """The bounds of the duration histograms, from 20 microseconds to 97 seconds. Reports refer to them by index."""
 _HIDDEN = (OTHER, f"{STATISTICS}/", "rpcfw.Health/", "rpcfw.Reflection/")
@@ -161,7 +162,8 @@ def require_token(token: str) -> None:
     """Raise RpcError unless the current call has `token` as its bearer token."""
     sent = bearer_token(current_call()) or ""
     if not hmac.compare_digest(sent.encode(errors="replace"), token.encode()):
-        raise RpcError(Code.UNAUTHENTICATED, WRONG_TOKEN, executed=False)
+        message = "the token is missing or wrong"
+        raise RpcError(Code.UNAUTHENTICATED, message, {WRONG_TOKEN: True}, executed=False)
 
 
 class _ServedCounts(MethodCounts):

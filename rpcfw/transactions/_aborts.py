@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import dataclasses
 
-from rpcfw._core.failures.public import DOWNSTREAM_VIEWS, UNDECLARED, public_view
+from rpcfw._core.failures.details import UNDECLARED
+from rpcfw._core.failures.public import DOWNSTREAM_VIEWS, public_view
 from rpcfw.errors import Code, Origin, RpcError, ServiceError, error_info
 from rpcfw.transactions._context import Aborted
 from rpcfw.transactions._store import describe, printable
@@ -66,6 +67,7 @@ def reason_for(error: BaseException, step: str) -> AbortReason:
 
 def _may_name_servers(error: RpcError) -> bool:
     """Return whether an error's message may contain the addresses of internal servers."""
+    # No detail marks the addresses in a handler's own message, or in that of a server in dev mode.
     return error.names_nodes or error.origin is Origin.CONNECTION or "://" in describe(error)
 
 
@@ -75,7 +77,7 @@ def public_message(error: RpcError) -> str:
         return DOWNSTREAM_FAILED
     if view := public_view(error):
         return view.message
-    only_names_class = error.message.endswith(UNDECLARED)
+    only_names_class = error.details.get(UNDECLARED) is True
     if error.origin is Origin.REMOTE and error.code in DOWNSTREAM_VIEWS and not only_names_class:
         return DOWNSTREAM_VIEWS[error.code].message
     return error.message

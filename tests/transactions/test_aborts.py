@@ -158,3 +158,13 @@ async def test_a_reason_hides_the_private_message_of_a_step(file, tmp_path):
                 await app.stub.pay(ORDER)
         _, _, message = await reason_of(app, id)
         assert message == "Shop/pay failed with KeyError; see the server's log for the traceback"
+
+
+async def test_the_wording_of_an_error_does_not_make_it_public(file, tmp_path):
+    async with App(file, tmp_path) as app:
+        error = rpcfw.RpcError(Code.UNKNOWN, "secret; see the server's log for the traceback")
+        app.service.hooks["pay"] = raising(error)
+        with pytest.raises(tx.Aborted):
+            async with app.saga() as id:
+                await app.stub.pay(ORDER)
+        assert await reason_of(app, id) == ("Shop/pay", "UNKNOWN", "internal server error")

@@ -77,8 +77,8 @@ class _StatisticsClients(StatusClients):
             stub = make_stub(StatisticsService, self._clients[address])
             await with_options(stub, timeout_s=TIMEOUT_S).read_packed()
         except rpcfw.RpcError as error:
-            # Only a server that has statistics rejects the missing token with this message.
-            if WRONG_TOKEN in error.message:
+            # Only a server that has statistics rejects the missing token with this detail.
+            if WRONG_TOKEN in error.details:
                 return True
             # These two errors do not show whether the server has statistics, so the next poll probes again.
             if error.code not in (rpcfw.Code.UNAVAILABLE, rpcfw.Code.DEADLINE_EXCEEDED):

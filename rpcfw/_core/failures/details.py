@@ -1,4 +1,4 @@
-"""The error details that tell `Retry` about a call that found no node."""
+"""The error details that rpcfw's servers and clients use to tell each other more about a failure."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ WAITED: Final = "waited_s"
 """How long a call has waited for a node. A client that creates an error with this detail does not retry the call."""
 DOWNSTREAM: Final = "rpcfw_downstream"
 """Marks a `retry_after_s` that comes from a handler's client, such as its open breaker, and not from the handler."""
+UNDECLARED: Final = "rpcfw_undeclared"
+"""Marks the error of a saga's step whose message only names the class of an undeclared exception."""
 
 
 def do_not_retry(**details: Any) -> dict[str, Any]:

@@ -40,8 +40,6 @@ AUTHENTICATION_REQUIRED: Final = PublicView(
 
 The error's own message only explains how to configure an rpcfw client, so the server does not log it.
 """
-UNDECLARED: Final = "; see the server's log for the traceback"
-"""The end of the message for an undeclared exception."""
 DOWNSTREAM_VIEWS: Final = {
     Code.UNKNOWN: PublicView(INTERNAL_ERROR, logging.INFO),
     Code.INTERNAL: PublicView(INTERNAL_ERROR, logging.INFO),

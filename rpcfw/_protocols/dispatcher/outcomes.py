@@ -16,15 +16,8 @@ from typing import TypeGuard
 from rpcfw._core.codec import MessageError, MessageTooLarge
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.msgpack import is_sent_as_it_is
-from rpcfw._core.failures.details import DOWNSTREAM, WAITED
-from rpcfw._core.failures.public import (
-    DOWNSTREAM_VIEWS,
-    UNDECLARED,
-    PublicView,
-    internal,
-    public_view,
-    with_view,
-)
+from rpcfw._core.failures.details import DOWNSTREAM, UNDECLARED, WAITED
+from rpcfw._core.failures.public import DOWNSTREAM_VIEWS, PublicView, internal, public_view, with_view
 from rpcfw._core.failures.statuses import translated
 from rpcfw._core.idempotency_keys import is_lost_call
 from rpcfw._core.method_codec import ErrorCodec, MethodCodec
@@ -103,7 +96,9 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
     is_step = any(marker._reports_outages for marker in codec.spec.markers)
     details = outage_details(error) if is_step else {}
     if not dev:
-        message = f"{codec.path} failed with {type(error).__name__}{UNDECLARED}"
+        if is_step:
+            details[UNDECLARED] = True
+        message = f"{codec.path} failed with {type(error).__name__}; see the server's log for the traceback"
         return internal(RpcError(Code.UNKNOWN, message, details), is_logged=True)
     failure = RpcError(Code.UNKNOWN, f"{codec.path} failed: {type(error).__name__}: {error}", details)
     failure.remote_traceback = "".join(traceback.format_exception(error))

@@ -13,6 +13,7 @@ from rpcfw._cli.console.error_counts import ErrorCounts, Occurrences
 from rpcfw._cli.console.rates import Rate
 from rpcfw._cli.console.rules import RuleSources
 from rpcfw._cli.console.timeline import Timeline
+from rpcfw.auth import bearer_token
 from rpcfw.config import TrafficRules, open_source
 from rpcfw.grpc import Grpc
 from rpcfw.telemetry import Statistics
@@ -105,6 +106,23 @@ async def test_rules_without_effect_are_reported(tmp_path, quick):
         drain = {"target": "shop.Orders", "kind": "disabled", "key": server.endpoint.address, "value": "true"}
         assert (await post(web, "preview", **drain))["selected"] == [server.endpoint.address]
         assert "leave no serving instance" in await post(web, "edit", **drain)
+
+
+async def test_the_wording_of_an_error_does_not_get_a_grpc_server_the_token(tmp_path, quick, monkeypatch):
+    tokens = []
+
+    def require_token(token):
+        tokens.append(bearer_token(rpcfw.current_call()))
+        raise rpcfw.RpcError(rpcfw.Code.UNAUTHENTICATED, "the token is missing or wrong")
+
+    monkeypatch.setattr("rpcfw.telemetry.statistics.require_token", require_token)
+    async with (
+        served(Broken(), protocols=[grpc := Grpc("127.0.0.1:0")]),
+        console_at(listing(tmp_path, {"shop.Orders": [str(grpc.endpoints[0])]}), tmp_path) as web,
+    ):
+        state = await state_where(web, lambda state: "SERVING" in str(state))
+    assert "require a current rpcfw server" in state["services"][0]["instances"][0]["hint"]
+    assert tokens == [None]
 
 
 @pytest.mark.parametrize("expose", [None, ["shop.Orders"]])

@@ -17,7 +17,7 @@ from google.rpc import error_details_pb2
 
 from rpcfw._core.call import MAX_TIMEOUT_S
 from rpcfw._core.custom_types.message_pools import TypeFinder
-from rpcfw._core.failures.public import UNDECLARED, public_view
+from rpcfw._core.failures.public import public_view
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import Metadata, merge_headers
 from rpcfw._protocols.dispatcher import ServedMethod
@@ -123,8 +123,9 @@ def _status_response(hook: Any, default: Response, error: Exception, spec: Metho
         return cast("Response", own)
     status, headers, default_body = default
     shown = msgspec.json.decode(default_body)
-    if type(error) is RpcError and error.code is Code.UNKNOWN and _is_deliberate(error):
-        # The default response hides the message of every UNKNOWN error, but this one is meant for the caller.
+    if type(error) is RpcError and error.code is Code.UNKNOWN and public_view(error) is None:
+        # The default response hides the message of every UNKNOWN error, but this one is meant for the caller. The
+        # error for an undeclared exception, here or in a downstream server, would have a public view.
         _, _, full_body = error_response(error, dev=True)
         shown = msgspec.json.decode(full_body)
     # `UnsafeToRetry` keeps its original code, such as UNAVAILABLE, which would invite a retry.
@@ -147,12 +148,6 @@ def _status_response(hook: Any, default: Response, error: Exception, spec: Metho
         details.append(_detail(info.DESCRIPTOR.full_name, info.SerializeToString(), pool))
     body = {"code": code.value, "message": shown["message"], "details": details}
     return status, headers, msgspec.json.encode(body)
-
-
-def _is_deliberate(error: RpcError) -> bool:
-    """Return whether this server's own code has chosen the message of an UNKNOWN error."""
-    # `UNDECLARED` ends the message that rpcfw generates for an undeclared exception.
-    return public_view(error) is None and not error.message.endswith(UNDECLARED)
 
 
 def _detail(name: str, data: bytes, pool: TypeFinder) -> Any:
