@@ -274,7 +274,6 @@ def test_the_pyinstaller_hook_collects_the_modules_that_are_imported_by_name(mon
     monkeypatch.setitem(sys.modules, "PyInstaller.utils.hooks", hooks)
     hidden = runpy.run_path(str(Path(folder, "hook-rpcfw.py")))["hiddenimports"]
     assert {*compiled, *rpcfw._SOURCES, "rpcfw.registry.etcd", "rpcfw.config.stores.etcd"} <= {*hidden}
-    assert "opentelemetry.propagate" in hidden
 
 
 def test_the_pyinstaller_hook_of_the_sql_store_collects_its_drivers(monkeypatch):

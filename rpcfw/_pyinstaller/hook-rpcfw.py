@@ -13,8 +13,6 @@ hiddenimports = [
     *collect_submodules("google.protobuf", lambda name: name.endswith("_pb2"), on_error="ignore"),
 ]
 datas = collect_data_files("rpcfw", excludes=["**/*.c", "**/*.h"]) + copy_metadata("rpcfw")
-if find_spec("opentelemetry"):
-    hiddenimports += ["opentelemetry.propagate"]  # `telemetry/unsampled.py` imports it by name
 if find_spec("swagger_ui"):
     hiddenimports += ["swagger_ui"]
     datas += collect_data_files("swagger_ui")

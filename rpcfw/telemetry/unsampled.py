@@ -8,13 +8,13 @@ cost more than the call. Anything that is not recognized here is left to OpenTel
 # pyright: reportMissingImports=false
 from __future__ import annotations
 
-import importlib
 import os
 import re
 import sys
-from collections.abc import Callable
 from typing import Any
 
+from opentelemetry.baggage.propagation import W3CBaggagePropagator
+from opentelemetry.propagators.composite import CompositePropagator
 from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -30,16 +30,8 @@ INHERITED_FLAGS: int = getattr(TraceFlags, "RANDOM_TRACE_ID", 0)
 _TRACEPARENT_CHARS = 55
 _ENTRY_HEAD = pack_metadata({"traceparent": "0" * _TRACEPARENT_CHARS})[:-_TRACEPARENT_CHARS]
 """The encoded metadata up to the value of `traceparent`. It is constant, because that value has a fixed length."""
-
-# OpenTelemetry has no API to list the members of its global propagator. They are only known to be W3C Trace Context
-# and Baggage if no other code has had a chance to change them.
-_is_default = "opentelemetry.propagate" not in sys.modules and not os.environ.get("OTEL_PROPAGATORS")
-# This is not an import statement, because it must run after the check above.
-global_propagator: Callable[[], TextMapPropagator] = importlib.import_module(
-    "opentelemetry.propagate"
-).get_global_textmap
-DEFAULT_PROPAGATOR = global_propagator() if _is_default else None
-"""The global propagator at the time of import, if it is known to be the default."""
+_DEFAULT_MEMBERS = [TraceContextTextMapPropagator, W3CBaggagePropagator]
+"""The classes of the propagators that OpenTelemetry's default propagator combines."""
 
 
 def traceparent_entry(trace_id: int, span_id: int, flags: int) -> bytes:
@@ -89,8 +81,10 @@ def follows_parent(tracer: Any) -> bool:
     return is_known and not counts_dropped_spans
 
 
-def w3c_propagator(given: TextMapPropagator | None) -> TextMapPropagator | None:
-    """Return the propagator, given or global, that is known to follow W3C Trace Context and to do nothing else."""
-    # `tracing.py` only takes its shortcuts while the propagator in use is the object returned here. If `given` is a
-    # custom propagator, returning the default therefore disables them.
-    return given if type(given) is TraceContextTextMapPropagator else DEFAULT_PROPAGATOR
+def w3c_propagator(propagator: TextMapPropagator) -> TextMapPropagator | None:
+    """Return a propagator if it only handles W3C Trace Context and perhaps Baggage, and None otherwise."""
+    # `tracing.py` only takes its shortcuts while the propagator in use is the object returned here.
+    if type(propagator) is CompositePropagator:
+        members = getattr(propagator, "_propagators", ())  # OpenTelemetry has no API to list them
+        return propagator if [type(each) for each in members] == _DEFAULT_MEMBERS else None
+    return propagator if type(propagator) is TraceContextTextMapPropagator else None

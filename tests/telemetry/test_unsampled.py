@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from opentelemetry import baggage, context, propagate, trace
+from opentelemetry import baggage, context, trace
 from opentelemetry.baggage.propagation import W3CBaggagePropagator
 from opentelemetry.propagators.composite import CompositePropagator
 from opentelemetry.sdk.resources import Resource
@@ -41,12 +41,6 @@ from rpcfw.telemetry.unsampled import follows_parent
 from tests.seed import seeded_rng
 from tests.support.harness import Harness
 from tests.telemetry.conftest import Metrics, Spans
-
-
-@pytest.fixture(autouse=True)
-def default_propagator(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Take the shortcuts even if another test module has imported OpenTelemetry first."""
-    monkeypatch.setattr("rpcfw.telemetry.unsampled.DEFAULT_PROPAGATOR", propagate.get_global_textmap())
 
 
 class General(Tracing):
@@ -272,6 +266,7 @@ def test_a_custom_propagator_is_never_skipped() -> None:
 
     w3c, bag = TraceContextTextMapPropagator(), W3CBaggagePropagator()
     assert skips(w3c)
+    assert skips(CompositePropagator([w3c, bag]))
     assert not skips(type("Subclass", (TraceContextTextMapPropagator,), {})())
     for members in ([], [bag], [w3c, bag, ExtractsOnly()], [w3c, SetsValue()], [w3c, InjectsMore()]):
         assert not skips(CompositePropagator(members))
@@ -286,6 +281,7 @@ REPLACE = "from opentelemetry import propagate as p; p.set_global_textmap(type(p
     ("before", "after", "variable", "skips"),
     [
         ("", "", "", b"True"),
+        ("import opentelemetry.propagate", "", "", b"True"),
         (REPLACE, "", "", b"False"),
         ("", REPLACE, "", b"False"),
         ("", "", "baggage", b"False"),
