@@ -1,6 +1,8 @@
 """Parses URL-encoded text in time and memory that are proportional to its size.
 
-`urllib.parse` runs Python code and creates several objects for each percent sign.
+`urllib.parse` runs Python code and creates several objects for each percent sign. Anyone who can reach a public form
+could stall the server with that: `parse_qsl` blocks the event loop for about 13 s on a body of 16 MiB of percent signs,
+which the default limits allow. This module takes about 0.1 s.
 """
 
 from __future__ import annotations
