@@ -1,16 +1,12 @@
-"""Help pages and usage errors that fit any terminal width without truncating option names or examples.
+"""The command classes of the command line, which add headings to Typer's plain help and fixes to its usage errors.
 
-Typer's default layout truncates text that does not fit. In a narrow terminal, this module's layout moves an option's
-description below its name instead.
+The applications turn off Typer's Rich layout, which truncates text that does not fit and loads slowly.
 """
 
 from __future__ import annotations
 
-import os
-import shutil
+import re
 import sys
-import textwrap
-from collections.abc import Iterator
 from typing import Any, NoReturn
 
 import typer
@@ -31,34 +27,42 @@ EXIT_CODES_SHORT = (
     "5 breaking changes or stale files. See rpcfw --help for details."
 )
 
-_MAX_WIDTH = 100
-_MIN_DESCRIPTION_WIDTH = 36
-"""Minimum width of the description column in help output. If it is narrower, descriptions go on a new line."""
+_INDENTED_PARAGRAPH = re.compile(r"(?<=\n\n)(?=(?:.+\n)* )")
+"""Matches the start of a paragraph that has indented lines, such as examples."""
 _USAGE_ERROR: Any = typer.BadParameter.__bases__[0]
 """The base class of all usage errors, which Typer does not export."""
 
 
 class Command(TyperCommand):
-    """A Typer command whose ``--help`` page wraps to the terminal width instead of being truncated."""
+    """A Typer command whose ``--help`` page groups the options by their `rich_help_panel`."""
 
-    def format_help(self, ctx: Any, formatter: Any) -> None:
-        """Write the help page."""
-        formatter.write("\n".join(_page(self, ctx)))
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        _prepare_help(self)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
-        """Return the options and arguments for the usage line."""
-        return ["[OPTIONS]", *(_as_typed(one) for one in self.get_params(ctx) if _is_argument(one))]
+        """Return the parts of the usage line. Typer would put further brackets around each argument's metavar."""
+        arguments = [each for each in self.get_params(ctx) if each.param_type_name == "argument"]
+        return ["[OPTIONS]", *(each.metavar or str(each.name).upper() for each in arguments)]
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the arguments and options under their headings."""
+        sections: dict[str, list[tuple[str, str]]] = {}
+        for parameter in self.get_params(ctx):
+            if row := parameter.get_help_record(ctx):
+                panel = getattr(parameter, "rich_help_panel", None)  # Click's own --help option has none
+                sections.setdefault(panel or f"{parameter.param_type_name.title()}s", []).append(row)
+        for heading, rows in sections.items():
+            with formatter.section(heading):
+                formatter.write_dl(rows)
 
 
 class Group(TyperGroup):
-    """A Typer command group whose ``--help`` page wraps to the terminal width instead of being truncated.
+    """A Typer command group whose usage errors include the invalid value, which Typer sometimes omits."""
 
-    Its usage errors include the invalid value, which Typer sometimes omits.
-    """
-
-    def format_help(self, ctx: Any, formatter: Any) -> None:
-        """Write the help page."""
-        formatter.write("\n".join(_page(self, ctx)))
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        _prepare_help(self)
 
     def invoke(self, ctx: Any) -> Any:
         """Run the chosen subcommand."""
@@ -150,87 +154,8 @@ def _is_similar(typed: str, option: str) -> bool:
     return typed in option or difflib.SequenceMatcher(a=typed, b=option).ratio() >= 0.6
 
 
-def _page(command: Any, ctx: Any) -> Iterator[str]:
-    width = min(shutil.get_terminal_size().columns, _MAX_WIDTH)
-    yield f"{_strong('Usage:')} {ctx.command_path} {' '.join(command.collect_usage_pieces(ctx))}"
-    yield from _paragraphs(command.help or "", width)
-    sections: dict[str, list[tuple[str, str]]] = {}
-    for parameter in command.get_params(ctx):
-        if not parameter.hidden:
-            panel = getattr(parameter, "rich_help_panel", None)  # Click's own --help option has none
-            title = panel or ("Arguments" if _is_argument(parameter) else "Options")
-            sections.setdefault(title, []).append((_name(parameter), _description(parameter)))
-    subcommands = command.list_commands(ctx) if isinstance(command, TyperGroup) else []
-    for name in subcommands:
-        inner = command.get_command(ctx, name)
-        first = (inner.help or "").strip().partition("\n")[0] if inner is not None else ""
-        sections.setdefault("Commands", []).append((name, first))
-    # The column includes two spaces on each side of the longest name.
-    name_width = max(len(name) for rows in sections.values() for name, _ in rows) + 4
-    for title, rows in sections.items():
-        yield ""
-        yield _strong(f"{title}:")
-        for name, description in rows:
-            yield from _row(name, description, width, name_width)
-    yield from _paragraphs(command.epilog or "", width)
-
-
-def _paragraphs(text: str, width: int) -> Iterator[str]:
-    """Word-wrap help text. Indented lines, such as examples, are left unchanged so that they can be copied."""
-    if not text:
-        return
-    for paragraph in textwrap.dedent(text).strip().split("\n\n"):
-        yield ""
-        flowing: list[str] = []
-        for line in paragraph.splitlines():
-            if line.startswith(" "):
-                yield from textwrap.wrap(" ".join(flowing), width)
-                flowing.clear()
-                yield line
-            else:
-                flowing.append(line)
-        yield from textwrap.wrap(" ".join(flowing), width)
-
-
-def _row(name: str, description: str, width: int, name_width: int) -> Iterator[str]:
-    if width - name_width < _MIN_DESCRIPTION_WIDTH:
-        yield f"  {_strong(name.strip())}"
-        yield from (f"      {line}" for line in textwrap.wrap(description, max(width - 6, 20)))
-        return
-    first, *more = textwrap.wrap(description, width - name_width) or [""]
-    yield f"  {_strong(name)}{' ' * (name_width - 2 - len(name))}{first}"
-    yield from (f"{' ' * name_width}{line}" for line in more)
-
-
-def _is_argument(parameter: Any) -> bool:
-    return bool(parameter.param_type_name == "argument")
-
-
-def _as_typed(parameter: Any) -> str:
-    """Return the placeholder for a parameter's value in help text: its metavar, or its name in uppercase."""
-    return str(parameter.metavar or parameter.name.upper())
-
-
-def _name(parameter: Any) -> str:
-    if _is_argument(parameter):
-        return _as_typed(parameter)
-    names = sorted(parameter.opts, key=lambda name: (name.startswith("--"), name))
-    if parameter.secondary_opts:
-        names = [f"{names[-1]} / {parameter.secondary_opts[0]}"]
-    # If there is no short form such as "-e, ", indent by its width, so that the long names line up.
-    indent = "" if len(names) > 1 else "    "
-    value = "" if parameter.is_flag else f" {_as_typed(parameter)}"
-    return f"{indent}{', '.join(names)}{value}"
-
-
-def _description(parameter: Any) -> str:
-    description, default = parameter.help or "", parameter.default
-    if parameter.show_default and isinstance(default, int | float | str) and not isinstance(default, bool):
-        shown = f"{default:g}" if isinstance(default, float) else str(default)
-        return f"{description} Default: {shown}" if shown else description
-    return description
-
-
-def _strong(text: str) -> str:
-    """Make text bold. The style is stripped later if the output is not a terminal."""
-    return text if "NO_COLOR" in os.environ else typer.style(text, bold=True)
+def _prepare_help(command: TyperCommand | TyperGroup) -> None:
+    """Keep Typer from truncating the summary of a command, and from joining its examples into one line."""
+    text = command.help or ""
+    command.short_help = text.partition("\n")[0]
+    command.help = _INDENTED_PARAGRAPH.sub("\b\n", text)  # Typer does not wrap a paragraph with this mark

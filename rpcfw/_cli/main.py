@@ -60,7 +60,7 @@ class _Commands(Mapping[str, Any]):
 def _build(name: str) -> Any:
     """Import a subcommand, and convert it to a command object by adding it to a temporary Typer application."""
     definition = pkgutil.resolve_name(f"rpcfw._cli.commands.{_COMMANDS[name]}")
-    parent = typer.Typer()
+    parent = typer.Typer(rich_markup_mode=None)
     if isinstance(definition, typer.Typer):
         parent.add_typer(definition, name=name)
     else:
@@ -90,7 +90,9 @@ app = typer.Typer(
     no_args_is_help=True,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-app.pretty_exceptions_enable = False  # an old Typer would reject the argument before `_check_typer` runs
+# An old Typer would reject these as arguments before `_check_typer` runs.
+app.pretty_exceptions_enable = False
+app.rich_markup_mode = None
 
 
 def _version(wanted: bool) -> None:

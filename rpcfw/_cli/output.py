@@ -11,7 +11,6 @@ import dataclasses
 import enum
 import json
 import os
-import re
 import signal
 import sys
 import textwrap
@@ -50,7 +49,6 @@ _REFUSED = (
 )
 
 
-_INDENTATION = re.compile(r"\n *")
 _NULL_BYTES = "source code string cannot contain null bytes"
 """The error message that Python produces when it imports a UTF-16 encoded file."""
 
@@ -145,18 +143,8 @@ def put_rendered(text: str) -> None:
 
 def to_json(value: Any, *, indent: Literal[2] | None = None) -> str:
     """Encode a value as JSON, writing bytes as ``base64:...`` and dates and times as ISO 8601 strings."""
-    import orjson  # imported here, so that --help does not load it
-
-    value = jsonable(value)
     in_ascii = not (sys.stdout.encoding or "").lower().startswith("utf")
-    # orjson rejects integers over 64 bits, lone surrogates and deep nesting, and cannot escape to ASCII.
-    with contextlib.suppress(orjson.JSONEncodeError):
-        text = orjson.dumps(value, option=orjson.OPT_INDENT_2).decode()
-        if text.isascii() or not in_ascii:
-            # Scripts may search the output for text such as `"a": 1, "b": 2`. orjson's compact form omits the spaces,
-            # so build a single line by joining the lines of the indented form.
-            return as_json(text if indent else _INDENTATION.sub("", text.replace(",\n", ", \n")))
-    return as_json(json.dumps(value, ensure_ascii=in_ascii, indent=indent))
+    return as_json(json.dumps(jsonable(value), ensure_ascii=in_ascii, indent=indent))
 
 
 def put_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:

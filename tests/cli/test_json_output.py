@@ -55,9 +55,3 @@ def test_output_is_identical_to_that_of_the_standard_library(
 def test_floats_keep_their_values() -> None:
     floats = [1e-7, 1e-5, 1e16, 0.1 + 0.2, 5e-324, 1.7976931348623157e308, 3.0]
     assert repr(json.loads(to_json(floats))) == repr(floats)
-
-
-def test_ordinary_values_are_encoded_by_orjson(monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.delattr(json, "dumps")
-        assert to_json({"a": [1, "b"]}) == '{"a": [1, "b"]}'

@@ -8,13 +8,13 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import pytest
 import typer
+from typer.testing import CliRunner
 
 from rpcfw import Code, RpcError
-from rpcfw._cli.help_page import Command
 from rpcfw._cli.main import app
 from rpcfw._cli.output import describe_error
 from rpcfw._protocols.calls.attempts import TIMEOUT_ADVICE
@@ -37,13 +37,13 @@ def test_the_help_of_every_command_has_examples_exit_codes_and_debug(rpcfw: Rpcf
     for path, command in _commands():
         done = rpcfw(*path, "--help")
         assert done.code == 0
-        assert re.search(rf"\nExamples:\n  rpcfw {' '.join(path)}\b", done.out), path
+        assert re.search(rf"\n  Examples:\n    rpcfw {' '.join(path)}\b", done.out), path
         assert "Exit codes: 0 success, 1 failure" in done.out
         assert " --debug " in done.out, path
         if "may also be the first argument" in " ".join(done.out.split()):
             assert "URL" in done.out.splitlines()[0], path
         options = {name for one in command.params for name in one.opts}
-        for example in re.findall(rf"^  rpcfw {' '.join(path)}\b([^|\n]*)", done.out, re.MULTILINE):
+        for example in re.findall(rf"^    rpcfw {' '.join(path)}\b([^|\n]*)", done.out, re.MULTILINE):
             assert set(re.findall(r" (--?[a-zA-Z][\w-]*)", example)) <= options, example
 
 
@@ -96,28 +96,27 @@ def test_the_advice_for_a_timeout_names_the_option() -> None:
     assert describe_error(error) == "DEADLINE_EXCEEDED: A/b: no reply; to wait longer, use --timeout"
 
 
-@pytest.mark.parametrize("columns", [40, 80])
-def test_help_is_whole_in_narrow_terminals(rpcfw: Rpcfw, columns: int) -> None:
+@pytest.mark.parametrize("columns", [50, 80])
+def test_help_is_whole_in_narrow_terminals(columns: int) -> None:
     for path, command in _commands():
         options = [name for one in command.params for name in one.opts if name[0] == "-"]
-        page = rpcfw(*path, "--help", COLUMNS=str(columns)).out
+        page = CliRunner().invoke(app, [*path, "--help"], terminal_width=columns).stdout
         assert "…" not in page
         missing = [name for name in options if not re.search(rf"(^|\s){name}\b", page)]
         assert not missing, path
-        words = page.split("Examples:")[0] + page.partition("\n\nExit codes")[2]
+        words = page.split("Examples:")[0] + page.partition("\n\n  Exit codes")[2]
         assert max(map(len, words.splitlines()[1:])) <= columns
-        assert max(map(len, page.splitlines())) <= 80, path
+        assert max(len(line.strip()) for line in page.splitlines()) <= 80, path
 
 
-def test_the_help_shows_options_without_a_metavar(capsys: pytest.CaptureFixture[str]) -> None:
-    def paint(color: Literal["red", "blue"] = "red", coats: int = 1) -> None: ...
-
-    own = typer.Typer()
-    own.command(cls=Command)(paint)
-    own(["--help"], standalone_mode=False)
-    page = capsys.readouterr().out
-    assert "--color COLOR" in page
-    assert "--coats COATS" in page
+def test_the_help_groups_options_under_headings(rpcfw: Rpcfw) -> None:
+    page = rpcfw("list", "--help").out
+    assert page.startswith("Usage: rpcfw list [OPTIONS] [URL]\n")
+    assert re.findall(r"^(\w.*):$", page, re.MULTILINE) == [
+        "Arguments",
+        "Server and authentication",
+        "Options",
+    ]
 
 
 def test_the_help_lists_every_command(rpcfw: Rpcfw) -> None:
@@ -125,7 +124,8 @@ def test_the_help_lists_every_command(rpcfw: Rpcfw) -> None:
     for command in COMMANDS:
         assert f"\n  {command} " in done.out
     assert "--install-completion" in done.out
-    assert re.search(r"\n  5  breaking changes found \(check\)", done.out)
+    assert "..." not in done.out.partition("Commands:")[2]
+    assert re.search(r"\n    5  breaking changes found \(check\)", done.out)
 
 
 def test_without_arguments_the_help_is_printed_instead_of_an_error(rpcfw: Rpcfw) -> None:

@@ -192,7 +192,7 @@ def test_ctrl_c_of_the_terminal_is_left_to_the_command(start: Start, folder: Pat
 def test_the_help_has_examples_and_exit_codes(rpcfw: Rpcfw) -> None:
     done = rpcfw("sim", "run", "--help")
     assert done.code == 0
-    assert re.search(r"\nExamples:\n  rpcfw sim run ", done.out)
+    assert re.search(r"\n  Examples:\n    rpcfw sim run ", done.out)
     assert "Exit codes: 0 success, 1 failure" in done.out
     assert "\n  run " in rpcfw("sim", "--help").out
 
