@@ -197,4 +197,6 @@ def _certificate_check(verify_code: int) -> str:
 def _handshake_check(reason: str) -> str:
     if "ALERT" in reason:
         return "the server rejected this client: set cert= and key= to a certificate signed by a CA that it trusts"
-    return "check that the server uses TLS on this port; to connect without TLS, use a tcp:// address"
+    return (
+        "check that the server uses TLS on this port; to connect without TLS, use a tcp:// or grpc:// address"
+    )

@@ -4,7 +4,6 @@ import pytest
 
 from rpcfw import serve, service
 from rpcfw._cli.output import CommandError
-from rpcfw._cli.serve.hints.server import hint_of
 from rpcfw._cli.serve.protocols import add_protocols
 from rpcfw.grpc import Grpc
 from rpcfw.http import get
@@ -32,19 +31,6 @@ def server_for(rpcfw, monkeypatch):
         return server
 
     return create
-
-
-@pytest.mark.parametrize(
-    ("flags", "endings"),
-    [
-        ("--http --grpc --expose shop.Orders.place", ["place", "Place"]),
-        ("--http --grpc --rest-only --trusted-proxy 127.0.0.0/8", ["orders", "Internal"]),
-        ("--cors-origin http://localhost:5173 --cors-credentials", ["internal"]),
-    ],
-)
-async def test_hints_suggest_a_served_route(server_for, flags, endings):
-    async with server_for(flags) as server:
-        assert [line.rpartition("/")[2] for line in hint_of(server).splitlines() if "curl" in line] == endings
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,6 @@
 """The gRPC options of `rpcfw run`, and the commands that call a gRPC server."""
 
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -10,10 +9,9 @@ import httpx
 import pytest
 import trustme
 
-from rpcfw._cli import protocol_detection, targets
+from rpcfw._cli import targets
 from tests.cli.conftest import TIMEOUT_S, processes
 from tests.protocols.grpc.library import compile_pool, grpcio_server
-from tests.tools import program
 from tests.transport.issue import write_certificate
 
 ANY_PORT = ("--listen", "tcp://127.0.0.1:0")
@@ -81,9 +79,8 @@ integration = pytest.mark.integration
 
 
 @pytest.fixture(autouse=True)
-def _patient_detection(monkeypatch):
+def _late_notice(monkeypatch):
     monkeypatch.setattr(targets, "_SILENT_S", 2.0)
-    monkeypatch.setattr(protocol_detection, "TIMEOUT_S", 5.0)
 
 
 @pytest.fixture
@@ -116,12 +113,6 @@ def printed(running, label):
     return running.wait_for(label).removeprefix(label)
 
 
-def run_grpcurl(running):
-    command = printed(running, "with grpcurl: ").replace("grpcurl", program("grpcurl"), 1)
-    environment = {"TOKEN": TOKEN, "PATH": os.environ["PATH"]}
-    return json.loads(subprocess.check_output(["sh", "-c", command], env=environment, timeout=TIMEOUT_S))
-
-
 def pid_at(rpcfw, url, *options):
     done = rpcfw("call", url, *HELLO, *options)
     assert done.code == 0, done.err
@@ -133,8 +124,7 @@ def pid_at(rpcfw, url, *options):
 # rpcfw run
 
 
-@integration
-def test_grpc_shares_the_port_and_the_printed_command_works_with_tls_and_a_token(start, app, folder, rpcfw):
+def test_grpc_shares_the_port_with_tls_and_a_token(start, app, folder, rpcfw):
     tls = write_certificate(trustme.CA(), folder, "127.0.0.1")
     (folder / "guarded.py").write_text(GUARDED)
     (folder / "token").write_text(TOKEN)
@@ -143,7 +133,6 @@ def test_grpc_shares_the_port_and_the_printed_command_works_with_tls_and_a_token
     endpoint, pid = running.serving()
     url = printed(running, "gRPC: ")
     assert url == endpoint.replace("tls:", "grpcs:")
-    assert run_grpcurl(running) == {"value": f"text warm 1.5 {pid}"}
     assert pid_at(rpcfw, url, "--ca", str(tls.ca), "--token-file", "token") == pid
     assert "UNAUTHENTICATED" in rpcfw("list", url, "--ca", str(tls.ca)).err
     running.signal(signal.SIGTERM)
@@ -255,8 +244,8 @@ def test_call_sends_a_stream_and_reports_a_declared_error(rpcfw, ours):
     assert done.err.startswith("error: FAILED_PRECONDITION: Rude")
 
 
-def test_the_native_scheme_at_a_grpc_port_suggests_the_grpc_url(rpcfw, ours):
-    assert rpcfw("list", ours.replace("grpc:", "tcp:")).err.endswith(f"for gRPC, use {ours}\n")
+def test_the_native_scheme_at_a_grpc_port_suggests_the_grpc_scheme(rpcfw, ours):
+    assert rpcfw("list", ours.replace("grpc:", "tcp:")).err.endswith("use grpc:// for a gRPC server\n")
 
 
 def test_a_registry_can_list_grpc_servers(rpcfw, ours, folder):
@@ -348,12 +337,9 @@ def test_services_shows_the_health_that_a_server_reports(rpcfw, pool, theirs):
 
 
 @integration
-def test_a_wrong_scheme_suggests_the_right_url(rpcfw, pool, theirs, folder):
+def test_a_wrong_scheme_names_the_right_one(rpcfw, pool, theirs, folder):
     tls = write_certificate(trustme.CA(), folder, "127.0.0.1")
     with grpcio_server(pool, tls=tls) as secure:
         assert "library.Books" in rpcfw("list", secure, "--ca", str(tls.ca)).out
-        for url, schemes in ((theirs, ("tcp", "grpcs")), (secure, ("tcp", "tls", "grpc"))):
-            for scheme in schemes:
-                assert rpcfw("list", scheme + url[url.index(":") :], "--ca", str(tls.ca)).err.endswith(
-                    f"use {url}\n"
-                )
+    for scheme in "tcp:", "grpcs:":
+        assert "grpc:// " in rpcfw("list", theirs.replace("grpc:", scheme), "--ca", str(tls.ca)).err

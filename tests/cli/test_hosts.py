@@ -25,11 +25,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux("/dev/full, /dev/shm and /proc
 
 FREE_PORT = ("--listen", "tcp://127.0.0.1:0")
 APP = """
-import json, os, sys
+import atexit, json, logging, os, sys
 from collections.abc import Iterator
 import rpcfw
 
-print("importing")
+logging.getLogger("app").warning("importing")
+atexit.register(logging.getLogger("app").warning, "exiting")
 
 @rpcfw.service
 class App:
@@ -146,6 +147,8 @@ def test_a_server_starts_with_unbuffered_unwritable_output(monkeypatch: pytest.M
 def test_a_failed_print_fails_its_call_but_not_the_shutdown(rpcfw: Rpcfw) -> None:
     with serving(">/dev/full 2>&1", "run", "app.py") as (process, endpoint):
         assert rpcfw("call", "App.record", "-e", endpoint).code == 1
+        assert rpcfw("call", "App.count", "-e", endpoint).out.split() == ["0", "1"]
+        assert rpcfw("call", "App.record", "-e", endpoint).code == 1
         assert stop(process) == 0
 
 
@@ -216,19 +219,3 @@ def test_workers_of_an_installed_rpcfw_find_their_own_import_path(start: Start) 
     assert b"PYTHONPATH=/of/the/user" in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     running.signal(signal.SIGTERM)
     assert running.code() == 0
-
-
-def test_output_from_late_in_the_exit_is_written():
-    # Python clears the globals of modules in the reverse order of their imports, so `logging` outlasts rpcfw.
-    code = """
-import logging, sys
-from rpcfw._core.runtime import write_errors
-
-class Pool:
-    def __del__(self):
-        print("closed")
-
-logging.pool, logging.module = Pool(), write_errors
-write_errors.ignore_write_errors(sys.stdout)
-"""
-    assert subprocess.check_output([sys.executable, "-u", "-c", code], timeout=TIMEOUT_S) == b"closed\n"

@@ -1,26 +1,17 @@
-"""The HTTP options of `rpcfw run`, and the curl command that it prints."""
+"""The HTTP options of `rpcfw run`, and the addresses that it prints."""
 
-import asyncio
-import datetime
-import os
 import signal
 import socket
 import subprocess
 import sys
-import tempfile
-from collections.abc import AsyncIterator
 
 import httpx
 import pytest
-import trustme
 
 import rpcfw
-from rpcfw._cli.protocol_detection import detect_protocol
-from rpcfw._cli.serve.hints.server import hint_of
-from rpcfw.auth import Login, Principal, StaticTokens, public
+from rpcfw._cli.serve.hints import hint_of
 from rpcfw.http import Http
 from tests.cli.conftest import TIMEOUT_S
-from tests.transport.issue import write_certificate
 
 ANY_PORT = ("--listen", "tcp://127.0.0.1:0")
 CONFIGURED = """
@@ -152,60 +143,11 @@ def test_a_server_without_http_does_not_import_it():
 
 @rpcfw.service("shop.Timer")
 class Timer:
-    async def start(self, name: str, wait: datetime.timedelta, data: bytes, days: list[datetime.date]) -> str:
-        return "ok"
+    async def start(self) -> None: ...
 
 
-@rpcfw.service
-class Uploads:
-    async def add(self, name: str, tags: int, numbers: AsyncIterator[int]) -> str:
-        return "ok"
-
-
-@rpcfw.service
-class Mixed:
-    async def secret(self) -> str:
-        return "secret"
-
-    @public
-    async def hello(self, name: str) -> str:
-        return "ok"
-
-
-async def run_printed_curl(server, token=""):
-    (line,) = [line for line in hint_of(server).splitlines() if line.startswith("with curl: ")]
-    done = await asyncio.to_thread(
-        subprocess.run,
-        ["sh", "-c", line.removeprefix("with curl: ")],
-        env={**os.environ, "TOKEN": token, "no_proxy": "*"},
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT_S,
-    )
-    return done.stdout or done.stderr
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize(("service", "token"), [(Timer, "t0ken"), (Uploads, "t0ken"), (Mixed, "")])
-async def test_the_printed_curl_command_works_with_authentication(service, token):
-    login = Login(StaticTokens({"t0ken": Principal("ada")}))
-    async with rpcfw.serve(service(), middleware=[login], protocols=[Http()]) as server:
-        assert await run_printed_curl(server, token) == '"ok"'
-
-
-@pytest.mark.integration
-async def test_the_printed_curl_command_works_over_tls_and_unix_sockets(tmp_path):
-    files = write_certificate(trustme.CA(), tmp_path, "127.0.0.1")
-    tls = f"tls://127.0.0.1:0?cert={files.certificate}&key={files.key}&ca={files.ca}"
-    with tempfile.TemporaryDirectory() as folder:  # tmp_path can be too long for a Unix socket
-        for listen in (tls, f"unix://{folder}/http.sock"):
-            async with rpcfw.serve(Timer(), protocols=[Http(listen)]) as server:
-                assert await run_printed_curl(server) == '"ok"'
-
-
-async def test_protocol_detection_distinguishes_a_shared_port_from_an_http_port():
-    separate = Http("127.0.0.1:0")
-    async with rpcfw.serve(Timer(), protocols=[Http(), separate]) as server:
-        assert await detect_protocol(server.endpoint) == ""
-        only_http = rpcfw.Endpoint.parse(separate.endpoints[0].replace("http:", "tcp:"))
-        assert "the server speaks HTTP, not rpcfw" in await detect_protocol(only_http)
+async def test_the_hint_has_the_addresses_of_http_and_its_documentation():
+    http = Http("127.0.0.1:0")
+    async with rpcfw.serve(Timer(), protocols=[http]) as server:
+        [url] = http.endpoints
+        assert hint_of(server).splitlines()[1:] == [f"HTTP: {url}", f"API docs: {url}/docs"]

@@ -177,8 +177,6 @@ def test_commands_support_a_service_with_references(folder):
         endpoint, _ = running.serving()
         assert "serving Folder " in running.lines[-1]
         assert "rpcfw call Folder.size path=text" in running.wait_for("call it")
-        assert "/Folder/size" in running.wait_for("with curl")
-        assert "Folder/Size" in running.wait_for("with grpcurl")
         with rpcfw.blocking.connect(endpoint) as client, client.stub(Folder).root():
             described = CliRunner().invoke(app, ["describe", "-e", endpoint]).stdout
         assert "async def root() -> Ref[File]" in described

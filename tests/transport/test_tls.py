@@ -274,7 +274,7 @@ async def test_a_server_that_does_not_speak_tls_is_reported_by_name(meet: Meet, 
     talker = Talker()
     listener = await TcpTransport().listen(Endpoint.parse("tcp://127.0.0.1:0"), lambda: talker)
     endpoint = dataclasses.replace(listener.endpoint, scheme="tls")
-    with pytest.raises(RpcError, match="to connect without TLS, use a tcp:// address") as caught:
+    with pytest.raises(RpcError, match="to connect without TLS, use a tcp:// or grpc:// address") as caught:
         await TlsTransport(trusting(server)).connect(endpoint, Recorder)
     assert isinstance(caught.value.__cause__, ssl.SSLError)
     await talker.lost

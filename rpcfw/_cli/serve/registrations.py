@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Self
 
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, say
-from rpcfw._cli.serve.hints.server import LOOPBACK
+from rpcfw._cli.serve.hints import LOOPBACK
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
 from rpcfw._core.endpoint import without_password as shown
 from rpcfw._core.server_settings import ServerSettings

@@ -2,32 +2,27 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import sys
 from collections.abc import Iterator
 from typing import TextIO
 
-from rpcfw._core.runtime.write_errors import ignore_write_errors, raise_write_errors
+from rpcfw._core.runtime.write_errors import drop_unwritable_output
 
 _STDERR_DESCRIPTOR = 2
 
 
 @contextlib.contextmanager
 def tolerating_lost_output() -> Iterator[None]:
-    """Drop the output that cannot be written, until the process exits or calls `raise_stdout_errors`."""
+    """Open the standard streams that are closed, and keep unwritable output from changing the exit code."""
     _open_closed_streams()
-    ignore_write_errors(sys.__stdout__)
-    ignore_write_errors(sys.__stderr__)
+    atexit.register(drop_unwritable_output)  # runs after the application's exit hooks, which may log
     try:
         yield
     finally:
-        ignore_write_errors(sys.__stdout__)  # a handler's failed output may still be in the buffer
-
-
-def raise_stdout_errors() -> None:
-    """Raise the errors of stdout while the server runs, because a handler may write data there."""
-    raise_write_errors(sys.__stdout__)
+        drop_unwritable_output()
 
 
 def _open_closed_streams() -> None:

@@ -268,7 +268,10 @@ class FrameReader(Splitter):
             )
         length, kind, _, _, _, extra = HEADER.unpack_from(data)
         if kind != HELLO or extra != MAGIC:
-            raise ProtocolError(f"the peer does not speak rpcfw: the data received starts with {data[:16]!r}")
+            problem = f"the peer does not speak rpcfw: the data received starts with {data[:16]!r}"
+            if not self._is_server:
+                problem += "; check the port, or use grpc:// for a gRPC server"
+            raise ProtocolError(problem)
         if length > self._max_hello_bytes:
             problem = f"the handshake is {length:,} bytes, which exceeds the limit of {self._max_hello_bytes:,} bytes"
             if not self._is_server:

@@ -1,8 +1,9 @@
-"""Builds the example `rpcfw call` command that `rpcfw run` prints at startup."""
+"""Builds the example `rpcfw call` command and the addresses that `rpcfw run` prints at startup."""
 
 from __future__ import annotations
 
 import dataclasses
+import importlib.util
 import shlex
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -21,14 +22,13 @@ from rpcfw.transport.x509 import is_own_root
 
 LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}
 """Maps each wildcard address, such as ``0.0.0.0``, to the corresponding loopback address."""
-_TOKEN_OPTION = " --token-file FILE"
 
 
 def hint_of(server: Server) -> str:
     """Return an example command for calling a running server, or an empty string if it has no method to call.
 
     If the server has custom middleware that might require authentication, a second line explains how to pass
-    credentials. If the server serves HTTP or gRPC, further lines show how to use them.
+    credentials. Further lines give the addresses for HTTP, gRPC and MCP.
     """
     specs = _without_steps(server.specs)
     # Keep all methods. `_only` still drops the services that cannot be called from a shell.
@@ -43,23 +43,32 @@ def hint_of(server: Server) -> str:
     lines = [sample + tls + login]
     if not all(protocol.has_reflection for protocol in server._host.shared_protocols):
         lines = ["use a client that has the interface, because reflection is off"]
-    if server.protocols:
-        from rpcfw._cli.serve.hints.http import http_hint
-        from rpcfw._protocols.http.listening import HttpProtocol
-        from rpcfw.http import Http
-        from rpcfw.mcp import Mcp
-
-        for protocol in server.protocols:
-            if isinstance(protocol, Mcp):
-                urls = [url + protocol.path if url.startswith("http") else url for url in protocol.endpoints]
-                lines += [f"MCP: {', '.join(urls)}", f"tools: {', '.join(protocol.tools)}"]
-            elif isinstance(protocol, HttpProtocol) and protocol.endpoints:
-                options = tls if protocol.listen is None else tls_options([str(protocol.listen)])
-                hint: Any = http_hint if isinstance(protocol, Http) else _grpc_hint
-                lines += hint(
-                    protocol, _only(specs, protocol.exposes), options, uses_tokens=login == _TOKEN_OPTION
-                )
+    for protocol in server.protocols:
+        lines += _address_lines(protocol)
     return "\n".join(lines)
+
+
+def _address_lines(protocol: object) -> list[str]:
+    """Return the lines that say where a protocol is served. A custom protocol has none."""
+    # Imported here, so that a server without further protocols does not load them.
+    from rpcfw._protocols.http.listening import HttpProtocol
+    from rpcfw.http import Http
+    from rpcfw.mcp import Mcp
+
+    if isinstance(protocol, Mcp):
+        urls = [url + protocol.path if url.startswith("http") else url for url in protocol.endpoints]
+        return [f"MCP: {', '.join(urls)}", f"tools: {', '.join(protocol.tools)}"]
+    if not isinstance(protocol, HttpProtocol) or not protocol.endpoints:
+        return []
+    if not isinstance(protocol, Http):  # `Grpc` cannot be imported without its extra
+        urls = [f"{url}?protocol=grpc" if url.startswith("unix:") else url for url in protocol.endpoints]
+        return [f"gRPC: {', '.join(urls)}"]
+    lines = [f"HTTP: {', '.join(protocol.endpoints)}"]
+    url = protocol.endpoints[0].replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
+    if protocol._gateway.docs_paths and not url.startswith("unix:"):
+        note = "" if importlib.util.find_spec("swagger_ui") else " (requires rpcfw[http])"
+        lines.append(f"API docs: {url}/docs{note}")
+    return lines
 
 
 def _without_steps(specs: Sequence[ServiceSpec]) -> Sequence[ServiceSpec]:
@@ -85,12 +94,6 @@ def _only(specs: Sequence[ServiceSpec], keep: Callable[[MethodSpec], bool]) -> l
     return [spec for spec in map(trimmed, specs) if callable_methods(service_schema(spec))]
 
 
-def _grpc_hint(*arguments: Any, uses_tokens: bool) -> list[str]:
-    from rpcfw._cli.serve.hints.grpc import grpc_hint  # requires the grpc extra
-
-    return grpc_hint(*arguments, uses_tokens=uses_tokens)
-
-
 def tls_options(listen: Sequence[str]) -> str:
     """Return the TLS command line options for connecting to the server, inferred from its certificate files."""
     for endpoint in map(Endpoint.parse, listen):
@@ -114,7 +117,7 @@ def _credentials_hint(middleware: Iterable[Any]) -> str:
     logins = [wrap for wrap in middleware if isinstance(wrap, Login)]
     authenticators = [authenticate for login in logins for authenticate in login.authenticators]
     if any(not isinstance(one, ClientCertificates) for one in authenticators):
-        return _TOKEN_OPTION
+        return " --token-file FILE"
     if logins or all(map(is_built_in, middleware)):
         return ""
     # Custom middleware may require credentials too. Instead of an option, add a line of advice below the command.

@@ -1,1 +1,0 @@
-"""The example calls that `rpcfw run` prints at startup, for each protocol."""
