@@ -19,7 +19,7 @@ HOSTS = ("a", "b", "c", "d", "e")
 
 DRAW = """
 import random
-from rpcfw.testing._faults.nemesis import random_schedule
+from rpcfw.testing._faults.schedule import random_schedule
 print(random_schedule(random.Random("7/nemesis"), ["a", "b", "c", "d", "e"], 500.0, kinds={"crash", "one_way", "slow"}))
 """
 

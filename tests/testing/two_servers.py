@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import rpcfw
-from rpcfw.testing._faults.nemesis import random_schedule
+from rpcfw.testing._faults.schedule import random_schedule
 from rpcfw.testing._host import Host
 from rpcfw.testing._network.conditions import Conditions, Latency
 from rpcfw.testing._simulation import SCENARIO, Simulation
