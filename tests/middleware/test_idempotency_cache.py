@@ -13,8 +13,7 @@ import pytest
 from rpcfw import Call, Code, MethodSpec, RpcError
 from rpcfw._core.idempotency_keys import KEY, MEMORY, SPAN
 from rpcfw._core.metadata import pack_metadata
-from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore
-from rpcfw.middleware.idempotency.outcome import Outcome
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, Outcome
 from rpcfw.middleware.idempotency.store import MARGIN_S
 from tests.middleware.fleet import Act, Fleet, Gone, answers, call_of, fails, hangs, outcome
 from tests.support.virtual_time import now, virtual_time

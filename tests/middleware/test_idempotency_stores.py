@@ -16,9 +16,8 @@ from redis.asyncio import Redis as Client
 
 import rpcfw
 from rpcfw import Code, Origin, RpcError
-from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, RedisIdempotencyStore
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, Outcome, RedisIdempotencyStore
 from rpcfw.middleware.idempotency import redis_records as records
-from rpcfw.middleware.idempotency.outcome import Outcome
 from rpcfw.registry.redis.errors import COMMANDS
 from rpcfw.registry.remote import StoreUnavailable
 from tests.middleware.fleet import METHODS, Gone, answers, outcome
@@ -390,13 +389,13 @@ def test_an_invalid_duration_is_named(wrong: dict[str, Any]) -> None:
 
 def test_an_error_whose_details_cannot_be_serialized_keeps_its_code() -> None:
     error = RpcError(Code.NOT_FOUND, "none", {"value": object()})
-    found = records.decode_outcome(PLACE, records.encode_outcome(PLACE, Outcome(error=error)))
+    found = Outcome.decode(PLACE, Outcome(error=error).encode(PLACE))
     assert str(found.error) == "NOT_FOUND: none"
 
 
 def test_a_declared_error_that_cannot_be_serialized_is_stored_as_an_internal_error() -> None:
     error = Gone(number=object())  # type: ignore[arg-type]
-    found = records.decode_outcome(PLACE, records.encode_outcome(PLACE, Outcome(error=error)))
+    found = Outcome.decode(PLACE, Outcome(error=error).encode(PLACE))
     assert str(found.error).startswith(f"INTERNAL: {PLACE.path} failed with Gone")
 
 

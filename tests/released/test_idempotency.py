@@ -9,8 +9,7 @@ import pytest
 import redis.asyncio
 
 import rpcfw
-from rpcfw.middleware import MemoryIdempotencyStore, RedisIdempotencyStore
-from rpcfw.middleware.idempotency.redis_records import decode_outcome
+from rpcfw.middleware import MemoryIdempotencyStore, Outcome, RedisIdempotencyStore
 from tests.registry.servers import Redis, owned
 from tests.released.idempotency import PREFIX, Payments, call_all, keyed, serving
 from tests.released.invoices import invoice
@@ -32,7 +31,7 @@ def recorded_store(stored: Any) -> MemoryIdempotencyStore:
 
     class RecordedStore(MemoryIdempotencyStore):
         async def begin(self, key: bytes, method: Any, since: float | None) -> Any:
-            return decode_outcome(method, bytes.fromhex(stored["records"][PREFIX + key.hex()]["outcome"]))
+            return Outcome.decode(method, bytes.fromhex(stored["records"][PREFIX + key.hex()]["outcome"]))
 
     return RecordedStore()
 

@@ -6,8 +6,7 @@ from typing import Any
 
 from rpcfw import Code, RpcError
 from rpcfw._core.result_copy import decode_copy
-from rpcfw.middleware.idempotency.outcome import Outcome
-from rpcfw.middleware.idempotency.redis_records import decode_outcome, encode_outcome
+from rpcfw.middleware import Outcome
 from tests.middleware.fleet import METHODS, Gone
 
 RESULT_1 = b"\x82\xa6digest\xc4\x06digest\xa6result\xc4\x05\xa4done"
@@ -26,14 +25,14 @@ RECORD_1 = ("rpcfw:idempotency:6b", "format", 1, "owner", "5e", "lease", 1798363
 
 def test_outcomes_of_format_1_open() -> None:
     method = METHODS["place"]
-    assert decode_outcome(method, RESULT_1) == Outcome(b"\xa4done", digest=b"digest")
+    assert Outcome.decode(method, RESULT_1) == Outcome(b"\xa4done", digest=b"digest")
     for data, expected in ((DECLARED_1, Gone(7)), (ERROR_1, RpcError(Code.NOT_FOUND, "no", executed=True))):
-        error = decode_outcome(method, data).error
+        error = Outcome.decode(method, data).error
         assert (type(error), vars(error)) == (type(expected), vars(expected))
 
 
 def test_an_outcome_with_a_result_for_json_opens() -> None:
-    outcome = decode_outcome(METHODS["place"], WITH_JSON_1)
+    outcome = Outcome.decode(METHODS["place"], WITH_JSON_1)
     assert decode_copy(dict[str, Any], outcome.result) == {"user": {"user_name": "Ada"}}
     assert decode_copy(dict[str, Any], outcome.result_for_json) == {"user": {"userName": "Ada"}}
 
@@ -41,4 +40,4 @@ def test_an_outcome_with_a_result_for_json_opens() -> None:
 def test_a_result_for_json_is_only_written_if_there_is_one() -> None:
     method = METHODS["place"]
     for data in (RESULT_1, WITH_JSON_1):
-        assert encode_outcome(method, decode_outcome(method, data)) == data
+        assert Outcome.decode(method, data).encode(method) == data

@@ -18,9 +18,7 @@ import rpcfw
 from rpcfw._core.codec import json_encoder
 from rpcfw._core.interface import spec_of
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache
-from rpcfw.middleware.idempotency.outcome import Outcome
-from rpcfw.middleware.idempotency.redis_records import decode_outcome, encode_outcome
+from rpcfw.middleware import IdempotencyCache, Outcome
 
 
 class Tables(sqlmodel.SQLModel, registry=sqlalchemy.orm.registry()):
@@ -168,7 +166,7 @@ def test_a_redis_record_keeps_both_copies():
 
     (method,) = spec_of(Shop).methods.values()
     outcome = Outcome(b"\x01", result_for_json=b"\x02")
-    assert decode_outcome(method, encode_outcome(method, outcome)) == outcome
+    assert Outcome.decode(method, outcome.encode(method)) == outcome
 
 
 def test_a_serializer_can_break_a_cycle():

@@ -23,7 +23,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.errors import Code, RpcError
 from rpcfw.middleware.idempotency import redis_records as records
-from rpcfw.middleware.idempotency.outcome import Outcome, unknown, unreadable
+from rpcfw.middleware.idempotency.outcome import Outcome
 from rpcfw.middleware.idempotency.store import MARGIN_S
 from rpcfw.registry.remote import (
     LEASE_S,
@@ -139,7 +139,7 @@ class RedisIdempotencyStore:
                 why = "the idempotency store is unavailable"
                 # If the call was seen running elsewhere, the error must not say that it did not run.
                 if seen_at:
-                    return unknown(method, why)
+                    return Outcome.unknown(method, why)
                 message = f"{method.path}: {why}; retry with the same key"
                 if method.oneway:  # the caller gets no reply
                     counting_repeats(logger, method.path).warning(
@@ -151,19 +151,16 @@ class RedisIdempotencyStore:
             await asyncio.sleep(Backoff(_FIRST_POLL_S, _MAX_POLL_S).delay_s(polls))
             seen_at, polls = str(value), polls + 1
         if state == b"ended":
-            try:
-                return records.decode_outcome(method, value)
-            except Exception as problem:
-                return Outcome(error=unreadable(method, problem))
+            return Outcome.decode(method, value)
         # If Redis grants a key that this process has already reserved, it has lost the record of a running call.
         if state != b"reserved" or key in self._reserved:
-            return unknown(method, _WHY_UNKNOWN.get(state, _WHY_UNKNOWN[b"lost"]))
+            return Outcome.unknown(method, _WHY_UNKNOWN.get(state, _WHY_UNKNOWN[b"lost"]))
         self._reserved[key] = token, loop.create_task(self._renew(key, token), name="rpcfw idempotency lease")
         return None
 
     async def finish(self, key: bytes, method: MethodSpec, outcome: Outcome) -> None:
         """Store the outcome for a reserved key. If Redis is unavailable, keep trying in the background."""
-        await self._end(records.FINISH, key, records.encode_outcome(method, outcome))
+        await self._end(records.FINISH, key, outcome.encode(method))
 
     async def forget(self, key: bytes, method: MethodSpec) -> None:
         """Release a reserved key without storing an outcome."""

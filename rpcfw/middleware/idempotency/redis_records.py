@@ -6,17 +6,6 @@ clock) and, when the call has ended, `outcome`. Every script is safe to repeat, 
 
 from __future__ import annotations
 
-from typing import Any
-
-import msgspec
-
-from rpcfw._core.codec import encode_value
-from rpcfw._core.failures.public import PublicView, internal, public_view, with_view
-from rpcfw._core.interface import MethodSpec
-from rpcfw._core.method_codec import codec_of
-from rpcfw.errors import Code, Origin, RpcError
-from rpcfw.middleware.idempotency.outcome import Outcome
-
 # KEYS[1] is a hash whose `since` is the time since which no record can have been lost. Its `state` combines Redis's run
 # ID, replication ID and eviction count. A restart, a failover or an eviction changes one of those values, and a flush
 # deletes the hash. In each case, `complete_since` resets `since` to the current time.
@@ -73,66 +62,3 @@ RELEASE = f"""{_RECORD}
 if owner == token then redis.call('HDEL', key, 'owner', 'lease') end
 write(not format and keep_ms, 'released:' .. token, 1)
 """
-
-
-def encode_outcome(method: MethodSpec, outcome: Outcome) -> bytes:
-    """Encode an outcome as a MessagePack map. An error that cannot be serialized loses its details or type."""
-    fields: dict[str, Any] = {"digest": outcome.digest, "result": outcome.result}
-    if outcome.response:
-        fields["response"] = outcome.response
-    if outcome.result_for_json:
-        fields["result_for_json"] = outcome.result_for_json
-    error = outcome.error
-    try:
-        if isinstance(error, RpcError):
-            fields["error"] = (
-                int(error.code),
-                error.message,
-                encode_value(error.details),
-                error.origin.value,
-                error.executed,
-                error.names_nodes,
-            )
-            if view := public_view(error):
-                fields["public"] = view._asdict()
-        elif error is not None:
-            cls = next(cls for cls in type(error).__mro__ if cls in method.raises)
-            codec = codec_of(method, stored=True).errors[cls.__name__]
-            # The `args` of an undeclared subclass may hold data that the interface does not expose. For example, a
-            # UnicodeDecodeError, declared as ValueError, holds its entire input. If `args` has more than text, numbers
-            # and None, the first reply only sends the error's message, so store the same for retries.
-            if codec.plan is None and type(error) is not cls and codec.values(error) != error.args:
-                error = cls(str(error))
-            fields["declared"] = cls.__name__, codec.encode(error)
-        return msgspec.msgpack.encode(fields)
-    except Exception:  # the server logs the cause when it replies to the first caller
-        message = f"{method.path} failed with {type(error).__name__}, which cannot be serialized"
-        if isinstance(error, RpcError) and error.details:
-            error = RpcError(error.code, error.message, origin=error.origin, executed=error.executed)
-        else:
-            error = internal(RpcError(Code.INTERNAL, message, executed=True), is_logged=True)
-        return encode_outcome(method, Outcome(error=error, digest=outcome.digest))
-
-
-def decode_outcome(method: MethodSpec, data: bytes) -> Outcome:
-    """Decode a stored outcome. Raise an exception if it is corrupt or does not match the method's declared errors."""
-    fields = msgspec.msgpack.decode(data)
-    error: Exception | None = None
-    if "error" in fields:
-        code, message, details, origin, executed, names_nodes = fields["error"]
-        details = msgspec.msgpack.decode(details)
-        error = RpcError(Code(code), message, details, origin=Origin(origin), executed=executed)
-        if names_nodes:
-            error.names_nodes = True
-        if "public" in fields:
-            with_view(error, PublicView(**fields["public"]))
-    elif "declared" in fields:
-        name, values = fields["declared"]
-        error = codec_of(method, stored=True).errors[name].decode(values)
-    return Outcome(
-        fields["result"],
-        error,
-        fields["digest"],
-        fields.get("response", b""),
-        fields.get("result_for_json", b""),
-    )

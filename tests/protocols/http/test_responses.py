@@ -13,9 +13,7 @@ import rpcfw
 from rpcfw import http
 from rpcfw._protocols.http.asgi import IncompleteResponse
 from rpcfw.grpc import Grpc
-from rpcfw.middleware import IdempotencyCache
-from rpcfw.middleware.idempotency.outcome import Outcome
-from rpcfw.middleware.idempotency.redis_records import decode_outcome, encode_outcome
+from rpcfw.middleware import IdempotencyCache, Outcome
 
 
 @dataclasses.dataclass
@@ -188,7 +186,7 @@ async def test_other_protocols_receive_the_result_and_the_headers(scheme):
 
 def test_redis_records_keep_the_response():
     method, outcome = rpcfw.spec_of(Site).methods["answer"], Outcome(b"a", response=b"b")
-    assert decode_outcome(method, encode_outcome(method, outcome)) == outcome
+    assert Outcome.decode(method, outcome.encode(method)) == outcome
 
 
 def test_openapi_lists_the_statuses_and_media_types():

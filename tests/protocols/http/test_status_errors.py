@@ -14,9 +14,8 @@ from rpcfw import Code, http
 from rpcfw.auth import Login, public
 from rpcfw.files import write_file
 from rpcfw.grpc import Grpc
-from rpcfw.middleware import ErrorCodes, IdempotencyCache
-from rpcfw.middleware.idempotency.outcome import Outcome, error_to_keep
-from rpcfw.middleware.idempotency.redis_records import decode_outcome, encode_outcome
+from rpcfw.middleware import ErrorCodes, IdempotencyCache, Outcome
+from rpcfw.middleware.idempotency.outcome import error_to_keep
 from tests.protocols.http.raw import serving
 
 HEADERS = {"X-Reason": "sold\r\nout", "Content-Length": "1", "Content-Type": "text/html", "bad name": "x"}
@@ -154,7 +153,7 @@ async def test_a_replay_has_the_same_status_and_headers():
 def test_a_record_in_redis_keeps_the_status_and_headers():
     method = rpcfw.spec_of(Shop).methods["fail"]
     error = error_to_keep(method, fastapi.HTTPException(422, "no tea", {"X-Reason": "sold"}))
-    view = decode_outcome(method, encode_outcome(method, Outcome(error=error))).error._public_view
+    view = Outcome.decode(method, Outcome(error=error).encode(method)).error._public_view
     assert (view.status, view.headers) == (422, [["x-reason", "sold"]])
 
 
