@@ -6,6 +6,8 @@ The metadata keys are part of the wire protocol.
 from __future__ import annotations
 
 import functools
+import re
+from collections.abc import Mapping
 from typing import Final
 
 from rpcfw._core.interface import CallKind, MethodSpec, ServiceSpec
@@ -24,10 +26,14 @@ AGE: Final = ":age"
 """For replicated services: the seconds since the first attempt, if an earlier attempt may have been executed."""
 CHOSEN: Final = ":chosen"
 """For replicated services: present if the caller chose a binary key, which could be mistaken for a generated one."""
+KEY_ORIGIN: Final = "rpcfw-key-origin"
+"""Over gRPC, where all keys are text: "generated" or "chosen". Without it, the user agent decides."""
 REDIRECTS: Final = ":redirects"
 """For replicated services: present if a follower should redirect the call instead of forwarding it."""
 REPLICATED: Final = "replicated"
 """The schema name of the marker for methods whose calls are deduplicated by every server of the service."""
+GENERATED_KEY_BYTES: Final = 16
+_HEX_OF_GENERATED_KEY: Final = re.compile("[0-9a-f]{32}")
 
 
 class KeyedMetadata(bytes):
@@ -35,6 +41,19 @@ class KeyedMetadata(bytes):
 
     The dispatcher tests for this class, which is faster than searching the metadata of every call for the key.
     """
+
+
+def has_generated_key(metadata: Mapping[str, str | bytes]) -> bool:
+    """Return whether `IdempotencyKeys` has generated a call's key, which only the call's own retries repeat."""
+    key = metadata.get(KEY, "")
+    if isinstance(key, bytes):
+        return len(key) == GENERATED_KEY_BYTES
+    # Over gRPC, a generated key is sent in hexadecimal, and so looks like a hash that the caller has chosen.
+    if KEY_ORIGIN in metadata:
+        may_be_generated = metadata[KEY_ORIGIN] == "generated"
+    else:
+        may_be_generated = metadata.get("user-agent") == "rpcfw"
+    return may_be_generated and _HEX_OF_GENERATED_KEY.fullmatch(key) is not None
 
 
 def is_replicated_method(method: MethodSpec) -> bool:

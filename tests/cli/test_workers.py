@@ -11,15 +11,18 @@ import socket
 import subprocess
 import sys
 import types
+import uuid
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from rpcfw import RpcError, connect, service, with_options
 from rpcfw._cli.serve.run import RunOptions
 from rpcfw._cli.serve.supervisor import MAX_FAILED_STARTS, Supervisor
 from rpcfw._cli.serve.worker_messages import Order, WorkerStatus
 from rpcfw._cli.serve.worker_process import WorkerProcess
+from rpcfw.middleware import IdempotencyKeys
 from rpcfw.probes import Check, Probes
 from tests.cli.conftest import GUARDED, OPENING, TIMEOUT_S, Rpcfw, Running, Start
 
@@ -272,17 +275,47 @@ def test_a_taken_port_is_reported_even_where_its_owner_would_share_it(rpcfw: Rpc
     assert "address already in use" in done.err
 
 
+CACHED = """
+import rpcfw
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore
+
+class CustomStore:
+    def __getattr__(self, name, store=MemoryIdempotencyStore()):
+        return getattr(store, name)
+
+@rpcfw.service
+class Payments:
+    async def pay(self) -> str:
+        return "paid"
+
+server = rpcfw.serve(Payments(), middleware=[IdempotencyCache(store={store})])
+"""
+
+
+@service
+class Payments:
+    async def pay(self) -> str: ...
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("store", "warnings"), [("None", 1), ("types.SimpleNamespace(memory='shared')", 0)])
-def test_an_idempotency_cache_that_workers_do_not_share_is_reported_once(
-    folder: Path, start: Start, store: str, warnings: int
+@pytest.mark.parametrize(
+    ("store", "workers", "is_rejected"), [("None", 2, True), ("CustomStore()", 2, False), ("None", 1, False)]
+)
+async def test_workers_without_a_shared_store_only_accept_generated_idempotency_keys(
+    folder: Path, start: Start, store: str, workers: int, is_rejected: bool
 ) -> None:
-    (folder / "cached.py").write_text(
-        "import types, rpcfw, rpcfw.middleware\n"
-        f"server = rpcfw.serve(middleware=[rpcfw.middleware.IdempotencyCache(store={store})])\n"
+    (folder / "cached.py").write_text(CACHED.format(store=store))
+    running = start(
+        "run", "cached.py:server", *FREE_PORT, "--workers", str(workers), "--worker-timeout", "60"
     )
-    running = start("run", "cached.py:server", "--workers", "2")
-    running.wait_for("2 workers serve")
-    running.signal(signal.SIGTERM)
-    assert running.code() == 0
-    assert running.text.count("can run once per worker") == warnings
+    endpoint, _ = running.serving()
+    async with connect(endpoint, middleware=[IdempotencyKeys()]) as client:
+        payments = client.stub(Payments)
+        assert await payments.pay() == "paid"
+        keyed = with_options(payments, metadata={":key": str(uuid.uuid4())})
+        if is_rejected:
+            with pytest.raises(RpcError, match=r"FAILED_PRECONDITION.*RedisIdempotencyStore"):
+                await keyed.pay()
+            running.wait_for("could run once per worker")
+        else:
+            assert await keyed.pay() == "paid"

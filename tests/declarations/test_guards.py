@@ -22,10 +22,10 @@ from rpcfw import transactions as tx
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache
 from rpcfw.testing import override_dependency
 from rpcfw.transactions._context import MESSAGE_KEY
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+from tests.support.one_tenant import one_tenant_cache
 
 
 async def get_amount(amount: int):
@@ -232,7 +232,7 @@ async def test_a_guard_in_a_helper_class_fails_the_call(caplog):
 
 
 async def test_guards_run_for_a_replay():
-    async with serving(service := Kinds(), middleware=[IdempotencyCache()]) as (_, web):
+    async with serving(service := Kinds(), middleware=[one_tenant_cache()]) as (_, web):
 
         def post():
             return web.post("/Kinds/unary", json={"amount": 1}, headers={"idempotency-key": "a"})
@@ -259,7 +259,7 @@ class Bank:
 
 
 async def test_guards_run_on_a_reference():
-    server = rpcfw.serve(Bank(), middleware=[IdempotencyCache()])
+    server = rpcfw.serve(Bank(), middleware=[one_tenant_cache()])
     async with server, rpcfw.connect(server.endpoint) as client:
         account = await client.stub(Bank).open()
         assert await account.add(1) == 1
@@ -321,7 +321,7 @@ async def test_guards_run_for_steps_and_duplicates_but_not_for_follow_ups(tmp_pa
 
     transactions = tx.Transactions("test", SqlAlchemyStore(f"sqlite:///{tmp_path}/steps.db"))
     stock = transactions.stub(Stock)
-    server = transactions.serve(Stock(), middleware=[IdempotencyCache()])
+    server = transactions.serve(Stock(), middleware=[one_tenant_cache()])
     async with server, rpcfw.connect(server.endpoint) as client, asyncio.timeout(30):
         for amounts in ((-1, 1), (1, -1)):
             with denied():
@@ -441,7 +441,7 @@ async def test_a_rejection_is_not_stored_as_the_outcome_of_a_key():
             return amount
 
     async with (
-        rpcfw.serve(Bank(), middleware=[IdempotencyCache()]) as server,
+        rpcfw.serve(Bank(), middleware=[one_tenant_cache()]) as server,
         rpcfw.connect(server.endpoint) as client,
     ):
         bank = rpcfw.with_options(client.stub(Bank), metadata={KEY: "once"})

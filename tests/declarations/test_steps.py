@@ -6,6 +6,7 @@ import hashlib
 import itertools
 import sqlite3
 import time
+import uuid
 
 import httpx
 import pydantic
@@ -23,6 +24,7 @@ from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, only_for
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions._store import new_id, now_ms
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+from tests.support.one_tenant import one_tenant_cache
 
 pytestmark = pytest.mark.scenarios
 
@@ -171,7 +173,7 @@ async def test_a_step_with_a_chosen_key_takes_effect_once_in_a_saga_that_commits
 
     payments = charging(kind, [count] * has_guard)()
     stub = transactions.stub(type(payments))
-    async with transactions.serve(payments, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+    async with transactions.serve(payments, middleware=[one_tenant_cache()]), asyncio.timeout(60):
         for outcomes in itertools.product([False, True], repeat=3):
             keyed = stub.with_options(metadata={":key": str(outcomes)}, reply_metadata=(reply := {}))
             checks.clear()
@@ -216,7 +218,7 @@ async def test_a_saga_waits_for_the_saga_whose_step_it_repeats(transactions, tmp
         stub = transactions.stub(
             type(payments), str(server.endpoint).replace("tcp", scheme), middleware=[notify]
         )
-        stub = stub.with_options(metadata={":key": "order 1"})
+        stub = stub.with_options(metadata={":key": str(uuid.uuid4())})
         async with transactions:
             _, number = await asyncio.gather(first(), second())
             await transactions.wait_idle(60)
@@ -255,7 +257,7 @@ async def test_a_keyed_step_only_runs_again_after_its_undo(transactions, monkeyp
         return found
 
     monkeypatch.setattr(transactions, "status", allow_undo)
-    async with transactions.serve(bookings, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+    async with transactions.serve(bookings, middleware=[one_tenant_cache()]), asyncio.timeout(60):
         with contextlib.suppress(KeyError):
             async with transactions.saga():
                 await book(stub, "1a")
@@ -277,7 +279,7 @@ async def test_sagas_that_hold_each_others_keys_do_not_deadlock(transactions):
             await barrier.wait()
             await book(stub, second)
 
-    async with transactions.serve(bookings, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+    async with transactions.serve(bookings, middleware=[one_tenant_cache()]), asyncio.timeout(60):
         first, second = await asyncio.gather(
             order("1", "a", "b"), order("2", "b", "a"), return_exceptions=True
         )
@@ -300,7 +302,7 @@ async def test_a_replayed_reservation_is_only_confirmed_if_another_attempt_has_r
 
     payments = charging("reservation", [])()
     stub = transactions.stub(type(payments), middleware=[repeat]).with_options(metadata={":key": "1"})
-    async with transactions.serve(payments, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+    async with transactions.serve(payments, middleware=[one_tenant_cache()]), asyncio.timeout(60):
         await pay(transactions, stub, True)
         assert await pay(transactions, stub.with_options(metadata={"repeats": "1"}), True) == 1
         await transactions.wait_idle(60)
@@ -489,7 +491,7 @@ async def test_a_repeated_commit_does_not_affect_a_simultaneous_attempt(
 
 async def test_the_wait_for_another_saga_ends_with_the_call(transactions):
     stub, bookings = transactions.stub(Bookings), Bookings()
-    async with transactions.serve(bookings, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+    async with transactions.serve(bookings, middleware=[one_tenant_cache()]), asyncio.timeout(60):
         with contextlib.suppress(KeyError):
             async with transactions.saga():
                 await book(stub, "1a")
@@ -509,7 +511,7 @@ async def test_a_store_that_loses_the_origin_of_a_step_is_reported(transactions,
 
     payments = charging("step", [])()
     stub = transactions.stub(type(payments)).with_options(metadata={":key": "1"})
-    async with transactions.serve(payments, middleware=[IdempotencyCache(store=Store())]):
+    async with transactions.serve(payments, middleware=[one_tenant_cache(store=Store())]):
         await pay(transactions, stub, True)
     assert "keep Outcome.response in a custom IdempotencyStore" in caplog.text
 
@@ -522,7 +524,7 @@ async def test_a_key_from_a_middleware_cannot_replay_an_undone_step(transactions
 
     payments = charging("step", [])()
     stub = transactions.stub(type(payments), middleware=[keyed])
-    async with transactions.serve(payments, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+    async with transactions.serve(payments, middleware=[one_tenant_cache()]), asyncio.timeout(60):
         await pay(transactions, stub, False)
         with pytest.raises(tx.Aborted, match="which has been aborted; use another key"):
             await pay(transactions, stub, True)
@@ -534,7 +536,7 @@ async def test_the_replay_of_another_applications_step_is_reported(transactions,
     payments = charging("step", [])()
     other = tx.Transactions("other", SqlAlchemyStore(f"sqlite:///{tmp_path}/other.db"))
     own = transactions.stub(type(payments))
-    server = transactions.serve(payments, middleware=[IdempotencyCache()], listen="tcp://127.0.0.1:0")
+    server = transactions.serve(payments, middleware=[one_tenant_cache()], listen="tcp://127.0.0.1:0")
     async with server, other, asyncio.timeout(60):
         for owner, stub in (transactions, own), (other, other.stub(type(payments), server.endpoint)):
             assert await pay(owner, stub.with_options(metadata={":key": "1"}), True) == 1
@@ -712,7 +714,7 @@ async def test_a_guarded_inbox_over_http(transactions, amount, status, runs):
             rpcfw.http.set_response(201)
             return float(amount)
 
-    server = transactions.serve(Ledger(), protocols=[http := Http()], middleware=[IdempotencyCache()])
+    server = transactions.serve(Ledger(), protocols=[http := Http()], middleware=[one_tenant_cache()])
     async with server, httpx.AsyncClient(trust_env=False, verify=False, timeout=60) as web:
         for key in "112":
             headers = {"message-id": "1", "idempotency-key": key}

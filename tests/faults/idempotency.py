@@ -1,7 +1,7 @@
 """Sends duplicate keyed calls over all protocols to two servers with two workers each, and kills workers at random.
 
 Handlers append every run to a file, which is compared with the replies. No key may run twice, even after an unknown
-outcome. With `--per-process`, each worker has its own cache, and the run must fail.
+outcome. With `--per-process`, each worker has its own prefix in Redis, and the run must fail.
 """
 
 from __future__ import annotations
@@ -51,8 +51,9 @@ class Payments:
 
 
 def create_server() -> rpcfw.Server:
-    url = os.environ["STORE"]
-    cache = IdempotencyCache(store=RedisIdempotencyStore(url, keep_s=3600, lease_s=1) if url else None)
+    url, prefix = os.environ["STORE"].format(pid=os.getpid()).split()
+    store = RedisIdempotencyStore(url, keep_s=3600, lease_s=1, prefix=prefix)
+    cache = IdempotencyCache(store=store)
     return rpcfw.serve(Payments(Path(os.environ["FOLDER"], "ledger")), middleware=[cache])
 
 
@@ -95,7 +96,7 @@ class McpClient(httpx.AsyncClient):
 
 async def attempt(client: Any, order: int, crash: bool) -> str:
     """Send one call, and return its receipt, `UNKNOWN`, or `FAILED` if the server could not be reached."""
-    key = f"order-{order}"
+    key = str(uuid.UUID(int=order, version=4))
     try:
         if not isinstance(client, httpx.AsyncClient):
             stub = rpcfw.with_options(client.stub(Payments), metadata={":key": key})
@@ -158,7 +159,8 @@ async def run(keys: int, kills: int, *, shared: bool = True) -> tuple[Counter[st
     with owned(Redis()) as redis:
         await redis.start()
         (redis.folder / "ledger").touch()
-        store = f"redis://127.0.0.1:{redis.port}" if shared else ""
+        prefix = "rpcfw" if shared else "{pid}"
+        store = f"redis://127.0.0.1:{redis.port} {prefix}"
         async with running(redis.folder, store) as one, running(redis.folder, store) as two:
             ports = one, two
             async with asyncio.TaskGroup() as group:

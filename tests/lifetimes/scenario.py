@@ -16,13 +16,14 @@ from unittest import mock
 import rpcfw
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
-from rpcfw.middleware import Failback, Forking, Hedge, IdempotencyCache, IdempotencyKeys, Retry
+from rpcfw.middleware import Failback, Forking, Hedge, IdempotencyKeys, Retry
 from tests.lifetimes.callers import LONG_S, SHORT_S, Caller
 from tests.lifetimes.ledger import Ledger
 from tests.lifetimes.plan import plan_of
 from tests.lifetimes.services import middleware_of, service_of
 from tests.lifetimes.stepping import HANG_S, Network, SteppedLoop
 from tests.support.harness import Harness, assert_idle, assert_unused, in_flight, limits
+from tests.support.one_tenant import one_tenant_cache
 
 TICK_S = 0.01
 """Long enough to start a partial batch, a hedge or a retry."""
@@ -120,7 +121,7 @@ class Scenario:
             listen=url,
             lifespan=lifespan,
             middleware=[middleware_of(self)] * (plan.middleware != "none")
-            + [IdempotencyCache()] * (plan.cache != "none"),
+            + [one_tenant_cache()] * (plan.cache != "none"),
             protocols=[] if plan.protocol == "native" else [{"http": Http, "grpc": Grpc}[plan.protocol]()],
             limits=limits(threads=plan.threads, processes=1, busy_poll_turns=0),
         )

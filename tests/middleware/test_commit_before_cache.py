@@ -7,9 +7,10 @@ import pytest
 
 import rpcfw
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, around
+from rpcfw.middleware import MemoryIdempotencyStore, around
 from rpcfw.testing import simulate
 from rpcfw.testing.memory import in_memory
+from tests.support.one_tenant import one_tenant_cache
 
 REQUEST = (
     b"POST /Orders/place HTTP/1.1\r\nHost: localhost\r\nIdempotency-Key: one\r\nConnection: close\r\n"
@@ -57,7 +58,7 @@ async def attempt(client, delay_s=0, timeout_s=60):
 def test_a_failed_commit_is_replayed_as_a_failure(retry_after_s, inner_count):
     events, service = [], Orders()
     outer = transaction(events, rpcfw.RpcError(rpcfw.Code.ALREADY_EXISTS, "conflict"))
-    middleware = [outer, *[transaction([])] * inner_count, IdempotencyCache()]
+    middleware = [outer, *[transaction([])] * inner_count, one_tenant_cache()]
 
     async def scenario(_):
         async with in_memory(service, middleware=middleware) as client:
@@ -77,7 +78,7 @@ def test_a_result_is_stored_after_the_commit_and_before_the_reply(caplog):
             events.append("store")
 
     async def scenario(_):
-        middleware = [transaction(events), IdempotencyCache(store=Store())]
+        middleware = [transaction(events), one_tenant_cache(store=Store())]
         async with in_memory(Orders(), middleware=middleware) as client:
             events.append(await attempt(client))
             events.append(await attempt(client))
@@ -91,7 +92,7 @@ def test_a_call_that_has_timed_out_still_commits_the_result_that_its_retry_waits
     events, service = [], Orders(work_s=3)
 
     async def scenario(_):
-        async with in_memory(service, middleware=[transaction(events), IdempotencyCache()]) as client:
+        async with in_memory(service, middleware=[transaction(events), one_tenant_cache()]) as client:
             return await asyncio.gather(attempt(client, timeout_s=1), attempt(client, 0.5))
 
     assert simulate(scenario) == ["DEADLINE_EXCEEDED", [7]]
@@ -102,7 +103,7 @@ def test_a_call_without_waiters_is_cancelled_without_a_commit():
     events = []
 
     async def scenario(_):
-        middleware = [transaction(events), IdempotencyCache()]
+        middleware = [transaction(events), one_tenant_cache()]
         async with in_memory(Orders(work_s=3), middleware=middleware) as client:
             return [await attempt(client, timeout_s=1), await attempt(client, 10)]
 
@@ -126,7 +127,7 @@ async def test_a_call_whose_connection_is_lost_commits_the_result_for_its_retry(
             await resume.wait()
             return [7]
 
-    service, middleware = Slow(), [commit, IdempotencyCache()]
+    service, middleware = Slow(), [commit, one_tenant_cache()]
     async with rpcfw.serve(service, middleware=middleware, protocols=[Http()]) as server, asyncio.timeout(30):
 
         async def post():
@@ -156,7 +157,7 @@ def test_an_edit_of_the_first_result_does_not_reach_a_retry_that_waits_for_the_c
         return handle
 
     async def scenario(_):
-        async with in_memory(Orders(), middleware=[transaction([]), append, IdempotencyCache()]) as client:
+        async with in_memory(Orders(), middleware=[transaction([]), append, one_tenant_cache()]) as client:
             return await asyncio.gather(attempt(client), attempt(client, 0.5))
 
     assert simulate(scenario) == [[7, 0], [7, 0]]
@@ -173,7 +174,7 @@ def test_a_call_that_is_cancelled_twice_does_not_cancel_the_handler_that_its_ret
         return handle
 
     async def scenario(_):
-        middleware = [limit, transaction(events), IdempotencyCache()]
+        middleware = [limit, transaction(events), one_tenant_cache()]
         async with in_memory(Orders(work_s=3), middleware=middleware) as client:
             return await asyncio.gather(attempt(client, timeout_s=2), attempt(client, 0.5))
 

@@ -13,9 +13,10 @@ import pytest
 from rpcfw import Call, Code, MethodSpec, RpcError
 from rpcfw._core.idempotency_keys import KEY, MEMORY, SPAN
 from rpcfw._core.metadata import pack_metadata
-from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, Outcome
+from rpcfw.middleware import MemoryIdempotencyStore, Outcome
 from rpcfw.middleware.idempotency.store import MARGIN_S
 from tests.middleware.fleet import Act, Fleet, Gone, answers, call_of, fails, hangs, outcome
+from tests.support.one_tenant import one_tenant_cache
 from tests.support.virtual_time import now, virtual_time
 
 
@@ -54,7 +55,7 @@ def counted() -> Act:
 @virtual_time
 async def test_a_repeated_key_returns_the_first_result_without_running_again() -> None:
     fleet = Fleet(a=counted())
-    handler = IdempotencyCache()(fleet)
+    handler = one_tenant_cache()(fleet)
     assert await handler(keyed(b"k")) == "run 1"
     assert await handler(keyed(b"k")) == "run 1"
     assert await handler(keyed(b"other")) == "run 2"
@@ -64,7 +65,7 @@ async def test_a_repeated_key_returns_the_first_result_without_running_again() -
 @virtual_time
 async def test_a_call_without_a_key_and_a_stream_pass_untouched() -> None:
     fleet = Fleet(a=counted())
-    handler = IdempotencyCache()(fleet)
+    handler = one_tenant_cache()(fleet)
     plain = [call_of("place", 1), call_of("place", 1, metadata_bytes=pack_metadata({"a": "b"}))]
     empty = [keyed(""), keyed("x", name="watch")]
     for call in (*plain, *empty):
@@ -76,7 +77,7 @@ async def test_a_call_without_a_key_and_a_stream_pass_untouched() -> None:
 @virtual_time
 async def test_one_key_names_another_call_for_another_method() -> None:
     fleet = Fleet(a=counted())
-    handler = IdempotencyCache()(fleet)
+    handler = one_tenant_cache()(fleet)
     assert await handler(keyed(b"k")) == "run 1"
     assert await handler(keyed(b"k", name="get")) == "run 2"
 
@@ -84,7 +85,7 @@ async def test_one_key_names_another_call_for_another_method() -> None:
 @virtual_time
 async def test_a_key_that_comes_while_the_first_runs_waits_for_it() -> None:
     fleet = Fleet(a=counted())
-    handler = IdempotencyCache()(fleet)
+    handler = one_tenant_cache()(fleet)
     results = await asyncio.gather(*(handler(keyed("k")) for _ in range(5)))
     assert results == ["run 1"] * 5
     assert now() == pytest.approx(0.1)
@@ -98,7 +99,7 @@ async def test_errors_are_cached_and_each_caller_gets_its_own_copy() -> None:
 
     for act in (gone, fails(Code.NOT_FOUND, "none", after_s=0.1, details={"sku": 1})):
         fleet = Fleet(a=act)
-        handler = IdempotencyCache()(fleet)
+        handler = one_tenant_cache()(fleet)
         joined = await asyncio.gather(*(outcome(handler, keyed("k")) for _ in range(2)))
         errors = [*joined, await outcome(handler, keyed("k")), await outcome(handler, keyed("k"))]
         assert len(fleet.calls) == 1
@@ -113,7 +114,7 @@ async def test_an_undeclared_error_is_cached_without_its_text() -> None:
     async def broken(call: Call) -> Any:
         raise LookupError("secret")
 
-    handler = IdempotencyCache()(Fleet(a=broken))
+    handler = one_tenant_cache()(Fleet(a=broken))
     with pytest.raises(LookupError):
         await handler(keyed("k"))
     error = await outcome(handler, keyed("k"))
@@ -127,7 +128,7 @@ async def test_a_cached_result_is_unaffected_by_later_mutation() -> None:
     async def act(call: Call) -> Any:
         return basket[0]
 
-    handler = IdempotencyCache()(Fleet(a=act))
+    handler = one_tenant_cache()(Fleet(a=act))
     await handler(keyed("k"))
     basket[0] = "milk"
     assert await handler(keyed("k")) == "tea"
@@ -137,7 +138,7 @@ async def test_a_cached_result_is_unaffected_by_later_mutation() -> None:
 @virtual_time
 async def test_a_result_that_cannot_be_serialized_is_an_error_when_asked_for_again(result: Any) -> None:
     fleet = Fleet(a=answers(result))
-    handler = IdempotencyCache()(fleet)
+    handler = one_tenant_cache()(fleet)
     await handler(keyed("k"))  # the server finds out itself
     assert (await outcome(handler, keyed("k"))).code is Code.INTERNAL
     assert len(fleet.calls) == 1
@@ -145,7 +146,7 @@ async def test_a_result_that_cannot_be_serialized_is_an_error_when_asked_for_aga
 
 @virtual_time
 async def test_a_key_that_is_too_long_is_rejected() -> None:
-    error = await outcome(IdempotencyCache()(Fleet(a=counted())), keyed("k" * 257))
+    error = await outcome(one_tenant_cache()(Fleet(a=counted())), keyed("k" * 257))
     assert (error.code, error.executed) == (Code.INVALID_ARGUMENT, False)
 
 
@@ -155,7 +156,7 @@ async def test_a_key_that_is_too_long_is_rejected() -> None:
 @virtual_time
 async def test_an_outcome_is_forgotten_after_its_time_without_any_timer() -> None:
     memory = MemoryIdempotencyStore(keep_s=60.0)
-    handler = IdempotencyCache(store=memory)(Fleet(a=counted()))
+    handler = one_tenant_cache(store=memory)(Fleet(a=counted()))
     assert await handler(keyed("k")) == "run 1"
     await asyncio.sleep(59)
     assert await handler(keyed("k")) == "run 1"
@@ -169,14 +170,14 @@ async def test_an_outcome_is_forgotten_after_its_time_without_any_timer() -> Non
 @virtual_time
 async def test_the_oldest_outcomes_are_evicted_at_the_count_and_byte_limits() -> None:
     memory = MemoryIdempotencyStore(max_entries=6)  # half of it for calls that come again
-    handler = IdempotencyCache(store=memory)(Fleet(a=counted()))
+    handler = one_tenant_cache(store=memory)(Fleet(a=counted()))
     for key in "abcd":
         await handler(keyed(key))
     assert len(memory) == 3
     assert await handler(keyed("b")) == "run 2"
     assert await handler(keyed("a")) == "run 5"
     memory = MemoryIdempotencyStore(max_bytes=20_000)
-    handler = IdempotencyCache(store=memory)(Fleet(a=answers("x" * 4000)))
+    handler = one_tenant_cache(store=memory)(Fleet(a=answers("x" * 4000)))
     for key in "abcd":
         await handler(keyed(key))
     assert len(memory) == 2
@@ -185,7 +186,7 @@ async def test_the_oldest_outcomes_are_evicted_at_the_count_and_byte_limits() ->
 @virtual_time
 async def test_a_result_too_large_to_keep_is_reported_and_nothing_runs_again() -> None:
     fleet = Fleet(a=answers("x" * 4000))
-    handler = IdempotencyCache(max_bytes=4000)(fleet)
+    handler = one_tenant_cache(max_bytes=4000)(fleet)
     await handler(keyed("k"))
     error = await outcome(handler, keyed("k"))
     assert error.code is Code.ABORTED
@@ -199,7 +200,7 @@ async def test_a_result_too_large_to_keep_is_reported_and_nothing_runs_again() -
 @virtual_time
 async def test_a_key_that_comes_with_other_arguments_is_rejected_and_nothing_runs() -> None:
     fleet = Fleet(a=counted())
-    handler = IdempotencyCache()(fleet)
+    handler = one_tenant_cache()(fleet)
     assert await handler(keyed("order 4711")) == "run 1"
     other = msgspec.structs.replace(keyed("order 4711"), arguments=(2,))
     error = await outcome(handler, other)
@@ -214,7 +215,7 @@ async def test_a_key_that_comes_with_other_arguments_is_rejected_and_nothing_run
 async def test_other_arguments_are_rejected_for_running_failed_and_oversized_outcomes() -> None:
     for act in (counted(), fails(Code.NOT_FOUND, "none", after_s=0.1), answers("x" * 4000, 0.1)):
         fleet = Fleet(a=act)
-        handler = IdempotencyCache(max_bytes=4000)(fleet)
+        handler = one_tenant_cache(max_bytes=4000)(fleet)
         other = msgspec.structs.replace(keyed(b"\xff"), arguments=(2,))
         first, joined = await asyncio.gather(outcome(handler, keyed(b"\xff")), outcome(handler, other))
         later = await outcome(handler, other)
@@ -236,7 +237,7 @@ async def test_other_arguments_are_rejected_for_running_failed_and_oversized_out
     ],
 )
 async def test_equal_arguments_are_the_same_in_whatever_order_they_came(one: Any, same: Any) -> None:
-    handler = IdempotencyCache()(Fleet(a=counted()))
+    handler = one_tenant_cache()(Fleet(a=counted()))
     for arguments in ((one,), (same,)):
         call = msgspec.structs.replace(keyed("k"), arguments=arguments)
         assert await handler(call) == "run 1"
@@ -248,7 +249,7 @@ async def test_arguments_are_compared_as_received_even_if_the_handler_mutates_th
         call.arguments[0].append("milk")
         return "done"
 
-    handler = IdempotencyCache()(Fleet(a=act))
+    handler = one_tenant_cache()(Fleet(a=act))
     for _ in range(2):
         assert await handler(msgspec.structs.replace(keyed("k"), arguments=(["tea"],))) == "done"
 
@@ -259,7 +260,7 @@ async def test_a_store_without_digests_still_replays_outcomes() -> None:
         async def finish(self, key: bytes, method: MethodSpec, outcome: Outcome) -> None:
             await super().finish(key, method, Outcome(outcome.result, outcome.error))
 
-    handler = IdempotencyCache(store=Forgetful())(Fleet(a=counted()))
+    handler = one_tenant_cache(store=Forgetful())(Fleet(a=counted()))
     for number in (1, 2):
         assert await handler(msgspec.structs.replace(keyed("k"), arguments=(number,))) == "run 1"
 
@@ -269,7 +270,7 @@ async def test_a_store_without_digests_still_replays_outcomes() -> None:
 
 @virtual_time
 async def test_a_retry_runs_if_its_first_attempt_never_arrived() -> None:
-    cache = IdempotencyCache()
+    cache = one_tenant_cache()
     handler = cache(Fleet(a=counted()))
     assert await handler(keyed("k", again=cache.memory, span="10.000")) == "run 1"
     assert await handler(keyed("k", again=cache.memory, span="10.000")) == "run 1"
@@ -279,10 +280,10 @@ async def test_a_retry_runs_if_its_first_attempt_never_arrived() -> None:
 @virtual_time
 async def test_a_retry_addressed_to_another_store_never_runs() -> None:
     fleet = Fleet(a=counted())
-    cache = IdempotencyCache()
-    assert cache.memory != IdempotencyCache().memory
+    cache = one_tenant_cache()
+    assert cache.memory != one_tenant_cache().memory
     await cache(fleet)(keyed("k"))
-    restarted = IdempotencyCache()(fleet)
+    restarted = one_tenant_cache()(fleet)
     for key in "kl":
         error = await outcome(restarted, keyed(key, again=cache.memory, span="1"))
         assert (error.code, error.executed, error.details) == (Code.ABORTED, True, {"outcome": "unknown"})
@@ -292,7 +293,7 @@ async def test_a_retry_addressed_to_another_store_never_runs() -> None:
 
 @virtual_time
 async def test_a_retry_whose_record_may_have_been_evicted_never_runs() -> None:
-    cache = IdempotencyCache(max_entries=2)
+    cache = one_tenant_cache(max_entries=2)
     fleet = Fleet(a=counted())
     handler = cache(fleet)
     await handler(keyed("a"))
@@ -314,7 +315,7 @@ def test_a_retry_without_an_age_runs_only_if_nothing_was_evicted(
 ) -> None:
     @virtual_time
     async def scenario() -> None:
-        cache = IdempotencyCache(max_entries=2)
+        cache = one_tenant_cache(max_entries=2)
         handler = cache(Fleet(a=counted()))
         assert await handler(keyed("a", again=cache.memory, span=span)) == "run 1"
         assert await handler(keyed("b")) == "run 2"
@@ -329,7 +330,7 @@ def test_a_retry_without_an_age_runs_only_if_nothing_was_evicted(
 
 @virtual_time
 async def test_a_first_attempt_that_arrives_after_its_retry_gets_the_retrys_outcome() -> None:
-    cache = IdempotencyCache(max_entries=4)
+    cache = one_tenant_cache(max_entries=4)
     fleet = Fleet(a=counted())
     handler = cache(fleet)
     assert await handler(keyed("slow", again=cache.memory, span="10.2")) == "run 1"
@@ -341,7 +342,7 @@ async def test_a_first_attempt_that_arrives_after_its_retry_gets_the_retrys_outc
 
 @virtual_time
 async def test_a_retry_does_not_run_if_too_many_retries_are_recorded() -> None:
-    cache = IdempotencyCache(max_entries=4)
+    cache = one_tenant_cache(max_entries=4)
     fleet = Fleet(a=counted())
     handler = cache(fleet)
     calls = [keyed(key, again=cache.memory, span="10.2") for key in "abc"]
@@ -354,7 +355,7 @@ async def test_a_retry_does_not_run_if_too_many_retries_are_recorded() -> None:
 
 @virtual_time
 async def test_the_result_of_a_retried_call_is_evicted_before_its_key() -> None:
-    cache = IdempotencyCache(max_bytes=20_000)
+    cache = one_tenant_cache(max_bytes=20_000)
     fleet = Fleet(a=answers("x" * 4000))
     handler = cache(fleet)
     for _ in range(2):
@@ -370,7 +371,7 @@ async def test_the_result_of_a_retried_call_is_evicted_before_its_key() -> None:
 @virtual_time
 async def test_a_caller_that_gives_up_cancels_the_run_and_its_outcome_is_unknown() -> None:
     fleet = Fleet(a=hangs)
-    handler = IdempotencyCache()(fleet)
+    handler = one_tenant_cache()(fleet)
     calling = asyncio.ensure_future(handler(keyed("k")))
     await asyncio.sleep(1)
     calling.cancel()
@@ -386,7 +387,7 @@ async def test_a_caller_that_gives_up_cancels_the_run_and_its_outcome_is_unknown
 @virtual_time
 async def test_a_run_continues_while_any_caller_waits_for_it() -> None:
     fleet = Fleet(a=counted())
-    handler = IdempotencyCache()(fleet)
+    handler = one_tenant_cache()(fleet)
     first, second = (asyncio.ensure_future(handler(keyed("k"))) for _ in range(2))
     await asyncio.sleep(0.05)
     first.cancel()
@@ -397,7 +398,7 @@ async def test_a_run_continues_while_any_caller_waits_for_it() -> None:
 @virtual_time
 async def test_a_run_continues_for_a_retry_if_only_the_connection_was_lost() -> None:
     fleet, link = Fleet(a=answers("A", 3.0)), Link()
-    handler = IdempotencyCache()(fleet)
+    handler = one_tenant_cache()(fleet)
     first = asyncio.ensure_future(handler(keyed("k", server_context=link)))
     await asyncio.sleep(1)
     link.orphaned = True
@@ -414,7 +415,7 @@ async def test_a_run_continues_for_a_retry_if_only_the_connection_was_lost() -> 
 @virtual_time
 async def test_a_run_without_a_connection_ends_at_its_deadline() -> None:
     fleet, link = Fleet(a=hangs), Link()
-    first = asyncio.ensure_future(IdempotencyCache()(fleet)(keyed("k", server_context=link, timeout_s=5.0)))
+    first = asyncio.ensure_future(one_tenant_cache()(fleet)(keyed("k", server_context=link, timeout_s=5.0)))
     await asyncio.sleep(1)
     link.orphaned = True
     first.cancel()
@@ -427,7 +428,7 @@ def test_a_forced_cancellation_ends_a_run_without_a_connection(at_once: bool) ->
     @virtual_time
     async def scenario() -> None:
         fleet, link = Fleet(a=hangs), Link()
-        first = asyncio.ensure_future(IdempotencyCache()(fleet)(keyed("k", server_context=link)))
+        first = asyncio.ensure_future(one_tenant_cache()(fleet)(keyed("k", server_context=link)))
         await asyncio.sleep(1)
         link.orphaned = True
         first.cancel()
@@ -449,7 +450,7 @@ async def test_a_handler_counts_as_running_until_its_cancellation_has_ended_it()
             await asyncio.sleep(2)
 
     fleet = Fleet(a=slow_to_end)
-    calling = asyncio.ensure_future(IdempotencyCache()(fleet)(keyed("k")))
+    calling = asyncio.ensure_future(one_tenant_cache()(fleet)(keyed("k")))
     await asyncio.sleep(1)
     calling.cancel()
     await asyncio.wait([calling])
@@ -462,7 +463,7 @@ async def test_waiters_are_notified_if_a_run_cancels_itself() -> None:
         await asyncio.sleep(0.1)
         raise asyncio.CancelledError
 
-    handler = IdempotencyCache()(Fleet(a=cancels_itself))
+    handler = one_tenant_cache()(Fleet(a=cancels_itself))
     errors = await asyncio.gather(*(outcome(handler, keyed("k")) for _ in range(2)))
     assert [error.code for error in errors] == [Code.ABORTED] * 2
 
@@ -497,7 +498,7 @@ class Shelf:
 @virtual_time
 async def test_servers_that_share_a_store_answer_each_others_calls() -> None:
     shelf, fleet = Shelf(), Fleet(a=counted())
-    one, two = IdempotencyCache(store=shelf), IdempotencyCache(store=shelf)
+    one, two = one_tenant_cache(store=shelf), one_tenant_cache(store=shelf)
     assert one.memory == two.memory == "shelf"
     assert await one(fleet)(keyed("k")) == "run 1"
     assert await two(fleet)(keyed("k", again="shelf", span="1")) == "run 1"
@@ -515,7 +516,7 @@ async def test_a_store_outage_rejects_new_calls_but_only_loses_the_record_of_a_f
         return "done"
 
     fleet = Fleet(a=act)
-    handler = IdempotencyCache(store=shelf)(fleet)
+    handler = one_tenant_cache(store=shelf)(fleet)
     assert await handler(keyed("k")) == "done"
     assert "outcome of a call to tests.Fleet/place: the shelf is away" in caplog.text
     error = await outcome(handler, keyed("l"))
@@ -539,7 +540,7 @@ async def test_a_second_caller_that_gives_up_does_not_interrupt_the_cleanup() ->
             await asyncio.sleep(5)
             cleaned_up.set()
 
-    handler, callers = IdempotencyCache()(Fleet(a=slow_to_end)), []
+    handler, callers = one_tenant_cache()(Fleet(a=slow_to_end)), []
     for _ in range(2):
         callers.append(asyncio.ensure_future(handler(keyed("k"))))
         await asyncio.sleep(1)
@@ -553,7 +554,7 @@ async def test_a_cancelled_run_reports_nothing_to_the_event_loop() -> None:
     reports: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, report: reports.append(report))
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(IdempotencyCache()(Fleet(a=hangs))(keyed("k")), 1)
+        await asyncio.wait_for(one_tenant_cache()(Fleet(a=hangs))(keyed("k")), 1)
     assert reports == []
 
 
@@ -561,5 +562,5 @@ async def test_a_cancelled_run_reports_nothing_to_the_event_loop() -> None:
 async def test_a_caller_that_leaves_does_not_interrupt_the_write_of_the_outcome() -> None:
     shelf = Shelf()
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(IdempotencyCache(store=shelf)(answers("done"))(keyed("k")), 0.015)
-    assert await IdempotencyCache(store=shelf)(answers("again"))(keyed("k")) == "done"
+        await asyncio.wait_for(one_tenant_cache(store=shelf)(answers("done"))(keyed("k")), 0.015)
+    assert await one_tenant_cache(store=shelf)(answers("again"))(keyed("k")) == "done"

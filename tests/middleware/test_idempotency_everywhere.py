@@ -22,6 +22,7 @@ from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, MemoryIdempotenc
 from tests.released.replicated import Guest, Seats
 from tests.released.state import free_urls
 from tests.seed import seeded_rng
+from tests.support.one_tenant import one_tenant_cache
 
 
 class Order(pydantic.BaseModel):
@@ -123,7 +124,7 @@ def rejected():
 async def test_generated_arguments_are_compared_across_protocols():
     rng = seeded_rng()
     async with (
-        serve(Bank(), IdempotencyCache()) as server,
+        serve(Bank(), one_tenant_cache()) as server,
         connect(server) as native,
         connect(server, "grpc") as grpc,
         browser(server) as web,
@@ -154,7 +155,7 @@ async def test_an_outcome_stored_by_release_0_3_is_replayed(order, recorded):
                 key, method, msgspec.structs.replace(outcome, digest=bytes.fromhex(recorded))
             )
 
-    async with serve(Bank(), IdempotencyCache(store=OldStore())) as server, connect(server) as bank:
+    async with serve(Bank(), one_tenant_cache(store=OldStore())) as server, connect(server) as bank:
         assert [await keyed(bank).place(order, 5) for _ in range(2)] == [1, 1]
         with rejected():
             await keyed(bank).place(None, 6)
@@ -164,8 +165,8 @@ async def test_an_outcome_stored_by_release_0_3_is_replayed(order, recorded):
 async def test_a_key_belongs_to_one_object_even_in_a_shared_store(cls):
     store = MemoryIdempotencyStore()
     async with (
-        serve(Bank(cls), IdempotencyCache(store=store)) as one,
-        serve(Bank(cls), IdempotencyCache(store=store)) as two,
+        serve(Bank(cls), one_tenant_cache(store=store)) as one,
+        serve(Bank(cls), one_tenant_cache(store=store)) as two,
         connect(one) as bank,
         connect(one) as again,
         connect(two) as elsewhere,
@@ -181,7 +182,7 @@ async def test_a_key_belongs_to_one_object_even_in_a_shared_store(cls):
 
 
 async def test_references_in_arguments_are_compared_after_reconnecting():
-    async with serve(Bank(), IdempotencyCache()) as server:
+    async with serve(Bank(), one_tenant_cache()) as server:
         own = Account()
         for _ in range(2):
             async with connect(server) as bank:
@@ -196,7 +197,7 @@ async def test_references_in_arguments_are_compared_after_reconnecting():
 
 async def test_a_key_on_a_callback_needs_a_cache_in_the_client(caplog):
     async with serve(Bank()) as server:
-        async with connect(server, callback_middleware=[IdempotencyCache()]) as bank:
+        async with connect(server, callback_middleware=[one_tenant_cache()]) as bank:
             assert await bank.pay_twice(Account()) == [1, 1]
         async with connect(server) as bank:
             with pytest.raises(rpcfw.RpcError) as raised:
@@ -205,7 +206,7 @@ async def test_a_key_on_a_callback_needs_a_cache_in_the_client(caplog):
 
 
 async def test_a_result_with_a_reference_is_neither_replayed_nor_computed_again():
-    async with serve(Bank(), IdempotencyCache()) as server, connect(server) as bank:
+    async with serve(Bank(), one_tenant_cache()) as server, connect(server) as bank:
         assert await (await keyed(bank).account(0)).deposit(1) == 1
         with pytest.raises(rpcfw.RpcError, match=r"FAILED_PRECONDITION.*references") as raised:
             await keyed(bank).account(0)
@@ -224,7 +225,7 @@ async def test_without_a_cache_the_native_client_reports_supplied_keys(caplog):
 
 
 async def test_grpc_does_not_suggest_a_header_that_the_cache_ignores():
-    async with serve(Bank(), IdempotencyCache()) as server, connect(server, "grpc") as bank:
+    async with serve(Bank(), one_tenant_cache()) as server, connect(server, "grpc") as bank:
         with pytest.raises(rpcfw.RpcError, match=r"as bytes$"):
             await keyed(bank, "Müller").place(None)
         assert [await keyed(bank, "Müller".encode()).place(None) for _ in range(2)] == [1, 1]
@@ -339,7 +340,7 @@ async def test_an_object_that_a_validator_looks_up_is_compared_by_its_serialized
         async def pay(self, value: payment, fees: by_id) -> None:
             fees.spent += 1
 
-    async with serve(Shop(), IdempotencyCache()) as server, browser(server) as web:
+    async with serve(Shop(), one_tenant_cache()) as server, browser(server) as web:
         web.headers["Idempotency-Key"] = "k"
         for to, copy, fees in ("aaa", "aaa", "baa", "aba", "aab"):
             response = await web.post("/Shop/pay", json={"value": {"to": to, "copies": [copy]}, "fees": fees})
@@ -360,7 +361,7 @@ async def test_a_lost_downstream_call_stays_an_unknown_outcome(origin, status):
                 raise rpcfw.ReferenceLost("lost", origin=origin, executed=None)
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "lost", details, origin=origin)
 
-    async with serve(Gateway(), IdempotencyCache()) as server, browser(server) as web:
+    async with serve(Gateway(), one_tenant_cache()) as server, browser(server) as web:
         for key in ("", "k", "k"):
             response = await web.post("/Bank/place", json={"order": None}, headers={"Idempotency-Key": key})
             assert (response.status_code, response.json()["details"]) == (
@@ -378,7 +379,7 @@ async def test_the_error_for_a_reused_key_mentions_a_generated_default():
     class Shop:
         async def buy(self, value: item) -> None: ...
 
-    async with serve(Shop(), IdempotencyCache()) as server, connect(server) as shop:
+    async with serve(Shop(), one_tenant_cache()) as server, connect(server) as shop:
         await keyed(shop).buy(item())
         with pytest.raises(rpcfw.RpcError, match="default_factory"):
             await keyed(shop).buy(item())
@@ -401,7 +402,7 @@ async def test_a_retry_is_replayed_after_a_deploy_that_adds_optional_values():
 
     store = MemoryIdempotencyStore()
     for service, item in ((Old, old), (New, new)):
-        async with serve(service(), IdempotencyCache(store=store)) as server, connect(server) as shop:
+        async with serve(service(), one_tenant_cache(store=store)) as server, connect(server) as shop:
             assert await keyed(shop).buy(item=item("a"), count=1) == "old"
             with rejected():
                 await keyed(shop).buy(item=item("b"), count=1)
@@ -409,7 +410,7 @@ async def test_a_retry_is_replayed_after_a_deploy_that_adds_optional_values():
 
 @pytest.mark.parametrize("scheme", ["tcp", "grpc"])
 async def test_a_one_way_call_runs_once(scheme, caplog):
-    async with serve(bank := Bank(), IdempotencyCache()) as server, connect(server, scheme) as stub:
+    async with serve(bank := Bank(), one_tenant_cache()) as server, connect(server, scheme) as stub:
         for key, text in ("aa", "aa", "ac", "bb"):
             with contextlib.suppress(rpcfw.RpcError):
                 await keyed(stub, key).note(text)
@@ -424,7 +425,7 @@ async def test_a_key_on_a_stream_is_reported_once(scheme, caches, caplog):
         async def watch(self) -> AsyncIterator[int]:
             yield 1
 
-    async with serve(Feed(), *[IdempotencyCache()] * caches) as server, connect(server, scheme) as feed:
+    async with serve(Feed(), *[one_tenant_cache()] * caches) as server, connect(server, scheme) as feed:
         assert [item for _ in range(2) async for item in keyed(feed).watch()] == [1, 1]
     assert caplog.text.count("streams do not support keys") == 1
 

@@ -15,6 +15,7 @@ from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, Retry
 from rpcfw.testing import Host, Simulation, simulate
 from rpcfw.transport import MemoryTransport
 from tests.support.harness import QUIET
+from tests.support.one_tenant import one_tenant_cache
 from tests.support.virtual_time import virtual_time
 
 IMPATIENT = rpcfw.ConnectionOptions(keepalive_s=1.0, keepalive_timeout_s=1.0)
@@ -121,7 +122,7 @@ async def test_a_drain_ends_calls_whose_connection_was_lost() -> None:
         listen="mem://x",
         transports=transports,
         limits=QUIET,
-        middleware=[IdempotencyCache()],
+        middleware=[one_tenant_cache()],
         grace_s=3.0,
     )
     async with server:

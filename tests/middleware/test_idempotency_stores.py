@@ -24,6 +24,7 @@ from tests.middleware.fleet import METHODS, Gone, answers, outcome
 from tests.middleware.test_idempotency_cache import Shelf, counted, keyed
 from tests.registry.servers import Redis, Relay, owned
 from tests.stored.test_idempotency import RECORD_1
+from tests.support.one_tenant import one_tenant_cache
 from tests.support.virtual_time import now, virtual_time
 
 PLACE = METHODS["place"]
@@ -164,7 +165,7 @@ async def test_a_retry_runs_if_its_first_attempt_never_arrived(stores: list[Any]
 
 async def test_caches_share_results_and_reject_other_arguments(stores: list[Any]) -> None:
     act = counted()
-    one, two = (IdempotencyCache(store=store)(act) for store in stores)
+    one, two = (one_tenant_cache(store=store)(act) for store in stores)
     assert await one(keyed("k")) == await two(keyed("k")) == "run 1"
     error = await outcome(two, msgspec.structs.replace(keyed("k"), arguments=(2,)))
     assert error.code is Code.INVALID_ARGUMENT
@@ -175,7 +176,7 @@ async def test_caches_share_results_and_reject_other_arguments(stores: list[Any]
 
 @virtual_time
 async def test_a_call_with_other_arguments_does_not_get_a_true_duplicate_rejected() -> None:
-    handler = IdempotencyCache(store=Shelf())(counted())
+    handler = one_tenant_cache(store=Shelf())(counted())
     await handler(keyed("k"))
     other = msgspec.structs.replace(keyed("k"), arguments=(2,))
     wrong, right = await asyncio.gather(outcome(handler, other), outcome(handler, keyed("k")))
@@ -188,7 +189,7 @@ async def test_background_work_starts_if_the_caller_leaves_while_the_result_is_b
     context = SimpleNamespace(
         after_reply=SimpleNamespace(start=started.set, is_held=False), cancelled=True, orphaned=False
     )
-    handler = IdempotencyCache(store=Shelf())(answers("done"))
+    handler = one_tenant_cache(store=Shelf())(answers("done"))
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(handler(keyed("k", server_context=context)), 0.015)
     assert started.is_set()
@@ -197,7 +198,7 @@ async def test_background_work_starts_if_the_caller_leaves_while_the_result_is_b
 @virtual_time
 async def test_a_result_of_another_version_of_the_method_is_an_unknown_outcome() -> None:
     shelf = Shelf()
-    handler = IdempotencyCache(store=shelf)(counted())
+    handler = one_tenant_cache(store=shelf)(counted())
     await handler(keyed("k"))
     shelf.outcomes = dict.fromkeys(shelf.outcomes, Outcome(b"\x01"))
     assert (await outcome(handler, keyed("k"))).details == {"outcome": "unknown"}
@@ -271,7 +272,7 @@ async def test_an_outage_rejects_new_calls_until_it_ends(
     duplicate = await waiting(store)
     await relay.cut()
     assert is_unknown(await duplicate)
-    handler = IdempotencyCache(store=store)(counted())
+    handler = one_tenant_cache(store=store)(counted())
     error = await outcome(handler, keyed("new"))
     assert (error.code, error.executed, "127.0.0.1" in error.message) == (Code.UNAVAILABLE, False, False)
     assert caplog.text.count("the idempotency store is unavailable") == 1
@@ -359,7 +360,7 @@ class Empty:
 
 
 def serve(store: RedisIdempotencyStore) -> rpcfw.Server:
-    return rpcfw.serve(Empty(), listen="tcp://127.0.0.1:0", middleware=[IdempotencyCache(store=store)])
+    return rpcfw.serve(Empty(), listen="tcp://127.0.0.1:0", middleware=[one_tenant_cache(store=store)])
 
 
 async def test_the_last_server_closes_the_store(redis: Site) -> None:

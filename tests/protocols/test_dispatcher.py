@@ -16,8 +16,8 @@ from rpcfw._protocols.dispatcher.pass_through import access_of
 from rpcfw._protocols.native.failures import pack_failure, unpack_failure
 from rpcfw.auth import Login
 from rpcfw.errors import REDIRECT_TO
-from rpcfw.middleware import IdempotencyCache
 from tests.support.harness import limits
+from tests.support.one_tenant import one_tenant_cache
 from tests.support.virtual_time import now, virtual_time
 
 
@@ -182,7 +182,7 @@ async def test_work_after_a_stored_result_survives_a_cancellation_but_not_an_err
 
         return call
 
-    async with serve(jobs := Jobs(), middleware=[fails_afterwards, IdempotencyCache()]) as server:
+    async with serve(jobs := Jobs(), middleware=[fails_afterwards, one_tenant_cache()]) as server:
         await outcome_of(server, "schedule", metadata={KEY: "k"})
         await asyncio.sleep(1)
     assert jobs.has_worked == (error is asyncio.CancelledError)

@@ -12,8 +12,9 @@ from rpcfw._core.codec.limits.bounds import LIMITS
 from rpcfw.auth import BearerToken, Login, StaticTokens
 from rpcfw.grpc import Grpc
 from rpcfw.mcp import Mcp, tool
-from rpcfw.middleware import ErrorCodes, IdempotencyCache
+from rpcfw.middleware import ErrorCodes
 from tests.protocols.mcp import raw as mcp
+from tests.support.one_tenant import one_tenant_cache
 
 TOKEN = {"authorization": "Bearer secret"}
 Wide = dataclasses.make_dataclass("Wide", [(f"field{n}", int, 0) for n in range(600)])
@@ -45,7 +46,7 @@ class Api:
 def serve(**options):
     middleware = [
         Login(StaticTokens({"secret": rpcfw.Principal("ada")})),
-        IdempotencyCache(),
+        one_tenant_cache(),
         ErrorCodes({KeyError: rpcfw.Code.NOT_FOUND}),
     ]
     return rpcfw.serve(Api(), middleware=middleware, protocols=[http.Http(), Grpc(), Mcp()], **options)

@@ -39,7 +39,7 @@ class Refunds:
 
 async def request_refund(store: IdempotencyStore) -> Any:
     """Send a request with an idempotency key to a server that uses `store`, and return the JSON of the response."""
-    cache = IdempotencyCache(store=store)
+    cache = IdempotencyCache(store=store, scope=lambda call: None)
     request = {"line": "POST /refunds", "headers": {"idempotency-key": "refund"}, "text": ""}
     async with rpcfw.serve(Refunds(), middleware=[cache], protocols=[rpcfw.http.Http()]) as server:
         response = await web.send_http(server.endpoint.port, request)

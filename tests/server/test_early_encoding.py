@@ -21,6 +21,7 @@ from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache, around, only_for
 from rpcfw.testing.memory import in_memory
 from tests.server.test_results import Base, Order, Row, View, call, service_of
+from tests.support.one_tenant import one_tenant_cache
 
 SCHEMES = ["tcp", "http", "grpc"]
 
@@ -337,7 +338,7 @@ async def test_a_result_of_a_thread_that_is_too_large_for_one_client_is_still_st
         async with rpcfw.connect(server.endpoint, options=options) as client:
             return await client.stub(Files).with_options(metadata={":key": "one"}).read()
 
-    async with rpcfw.serve(Files(), middleware=[IdempotencyCache()]) as server:
+    async with rpcfw.serve(Files(), middleware=[one_tenant_cache()]) as server:
         with pytest.raises(rpcfw.RpcError, match="exceeds the client's limit"):
             await read(server, max_message_bytes=100_000)
         assert await read(server) == [bytes(200_000)]
@@ -355,7 +356,7 @@ async def test_the_retry_of_an_unflushed_row_has_the_id_from_an_outer_commit(cap
 
     service = service_of(View, lambda _: session.add(row := Row()) or row, lambda: None)
     with session:
-        async with in_memory(service, middleware=[commit, IdempotencyCache()]) as client:
+        async with in_memory(service, middleware=[commit, one_tenant_cache()]) as client:
             stub = client.stub(type(service)).with_options(metadata={":key": "one"})
             assert [(await stub.run()).id for _ in range(2)] == [1, 1]
     engine.dispose()

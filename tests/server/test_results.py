@@ -30,6 +30,7 @@ from rpcfw.raft import results as raft_results
 from rpcfw.testing import simulate
 from rpcfw.testing.memory import in_memory
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+from tests.support.one_tenant import one_tenant_cache
 
 
 @dataclasses.dataclass
@@ -396,7 +397,7 @@ async def test_the_idempotency_cache_fixes_a_result_that_cannot_be_copied(scheme
         asyncio.get_running_loop().call_soon(setattr, counter := Counter(1), "count", 2)
         return Reading(counter)
 
-    found = (await call(service_of(Reading, make, lambda: None), scheme, [IdempotencyCache()]))["counter"]
+    found = (await call(service_of(Reading, make, lambda: None), scheme, [one_tenant_cache()]))["counter"]
     assert getattr(found, "count", found) == 1
 
 
@@ -436,7 +437,7 @@ async def test_a_result_that_middleware_breaks_does_not_reach_an_outer_commit(in
 
         return handle
 
-    inside = {"none": [], "around": [around(nothing)], "cache": [IdempotencyCache()]}[inner]
+    inside = {"none": [], "around": [around(nothing)], "cache": [one_tenant_cache()]}[inner]
     with pytest.raises(rpcfw.RpcError, match="the result"):
         await call(
             service_of(Order, lambda _: Order(1), nothing), middleware=[around(commit), damage, *inside]
@@ -454,7 +455,7 @@ async def test_background_work_does_not_start_if_an_outer_commit_fails(has_cache
 
     service = service_of(Order, lambda _: rpcfw.after_reply(done.append, "email") or Order(1), lambda: None)
     with pytest.raises(rpcfw.RpcError, match="conflict"):
-        await call(service, middleware=[around(commit), *[IdempotencyCache()] * has_cache])
+        await call(service, middleware=[around(commit), *[one_tenant_cache()] * has_cache])
     assert done == []
 
 
@@ -514,7 +515,7 @@ async def test_a_replay_has_the_values_from_before_the_exit_code():
         counter.count = 2
 
     service = service_of(Reading, Reading, reuse)
-    async with in_memory(service, middleware=[IdempotencyCache()]) as client:
+    async with in_memory(service, middleware=[one_tenant_cache()]) as client:
         stub = client.stub(type(service)).with_options(metadata={":key": "one"})
         assert [(await stub.run()).counter.count for _ in range(2)] == [1, 1]
 
@@ -527,7 +528,7 @@ def test_a_deadline_does_not_interrupt_storing_an_outcome():
 
     async def scenario(simulation):
         service = service_of(Order, lambda _: Order(1), on_exit)
-        async with in_memory(service, middleware=[IdempotencyCache(store=SlowStore())]) as client:
+        async with in_memory(service, middleware=[one_tenant_cache(store=SlowStore())]) as client:
             stub = client.stub(type(service)).with_options(metadata={":key": "one"})
             with pytest.raises(rpcfw.RpcError, match="DEADLINE"):
                 await stub.with_options(timeout_s=1).run()
@@ -817,7 +818,7 @@ def test_the_exit_of_an_outer_scope_does_not_unshield_a_commit_that_a_retry_wait
             await asyncio.sleep(2)
 
     async def scenario():
-        async with in_memory(Orders(), middleware=[audit, IdempotencyCache()]) as client:
+        async with in_memory(Orders(), middleware=[audit, one_tenant_cache()]) as client:
             stub = rpcfw.with_options(client.stub(Orders), metadata={":key": "one"})
 
             async def attempt(delay_s, timeout_s):

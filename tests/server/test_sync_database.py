@@ -22,9 +22,10 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, rela
 import rpcfw
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache, around
+from rpcfw.middleware import around
 from tests.examples.transactions.database_servers import Postgresql
 from tests.registry.servers import owned
+from tests.support.one_tenant import one_tenant_cache
 
 CALLERS = 100
 POOL_SIZE = 5
@@ -202,7 +203,7 @@ MIDDLEWARE = {
     "no-middleware": list,
     "around": lambda: [time_whole_call],
     "holds-result": lambda: [time_and_hold_result],
-    "idempotency-cache": lambda: [IdempotencyCache()],
+    "idempotency-cache": lambda: [one_tenant_cache()],
 }
 
 

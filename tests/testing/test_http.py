@@ -5,18 +5,18 @@ import gzip
 
 import rpcfw
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache
 from rpcfw.testing import simulate
 from rpcfw.testing._network.conditions import Conditions, Latency
 from tests.protocols.http.raw import Connection, request
 from tests.protocols.http.service import Service
+from tests.support.one_tenant import one_tenant_cache
 
 KEY = {"idempotency-key": "a"}
 
 
 async def serve(host):
     async with rpcfw.serve(
-        Service(), listen="tcp://0.0.0.0:7000", middleware=[IdempotencyCache()], protocols=[Http()]
+        Service(), listen="tcp://0.0.0.0:7000", middleware=[one_tenant_cache()], protocols=[Http()]
     ) as server:
         await server.wait_closed()
 

@@ -6,10 +6,10 @@ import pytest
 
 import rpcfw
 from rpcfw import transactions as tx
-from rpcfw.middleware import IdempotencyCache
 from rpcfw.transactions._context import current_block
 from rpcfw.transactions.coordinator.machine import Decide, Enlist
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+from tests.support.one_tenant import one_tenant_cache
 from tests.transactions.shop import App, Order, raising
 
 ORDER = Order(cents=30)
@@ -87,7 +87,7 @@ async def test_an_abort_during_an_outage_does_not_wait_for_the_timeout(file, tmp
 
 @pytest.mark.parametrize("id", ["order", "another"])
 async def test_a_step_of_an_earlier_attempt_is_not_replayed(file, tmp_path, id):
-    async with App(file, tmp_path, server={"middleware": [IdempotencyCache()]}) as app:
+    async with App(file, tmp_path, server={"middleware": [one_tenant_cache()]}) as app:
         stub = rpcfw.with_options(app.stub, metadata={"idempotency-key": "key"})
         async with app.aborted(id="order"):
             await stub.hold(5)

@@ -20,7 +20,7 @@ import rpcfw
 from rpcfw._core.codec import json_encoder
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache
+from tests.support.one_tenant import one_tenant_cache
 from tests.values.test_known_values import serving
 
 ID = uuid.UUID(int=7)
@@ -344,7 +344,7 @@ async def bodies_of(web, prefix):
 async def test_a_replayed_result_has_the_json_of_the_first():
     runs.clear()
     async with (
-        rpcfw.serve(Replayed(), protocols=[http := Http()], middleware=[IdempotencyCache()]),
+        rpcfw.serve(Replayed(), protocols=[http := Http()], middleware=[one_tenant_cache()]),
         httpx.AsyncClient(base_url=http.endpoints[0], trust_env=False, verify=False) as web,
     ):
         first, replayed = await bodies_of(web, "local"), await bodies_of(web, "local")

@@ -21,12 +21,12 @@ from rpcfw import transactions as tx
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.snapshot import ROW, snapshot
 from rpcfw.http import Http, Query, get, post
-from rpcfw.middleware import IdempotencyCache
 from rpcfw.middleware.idempotency.digest import digest_of
 from rpcfw.raft.services import values as state
 from rpcfw.raft.services.layout import description_of, union_names
 from rpcfw.transactions._versions import TypeVersion
 from rpcfw.transactions.redis import _with_secrets
+from tests.support.one_tenant import one_tenant_cache
 
 ID = uuid.UUID(int=7)
 
@@ -190,7 +190,7 @@ async def test_a_replayed_result_equals_the_first(value):
             return argument
 
     async with (
-        rpcfw.serve(Echo(), listen="tcp://127.0.0.1:0", middleware=[IdempotencyCache()]) as server,
+        rpcfw.serve(Echo(), listen="tcp://127.0.0.1:0", middleware=[one_tenant_cache()]) as server,
         rpcfw.connect(server.endpoint) as client,
     ):
         stub = rpcfw.with_options(client.stub(Echo), metadata={KEY: "one"})

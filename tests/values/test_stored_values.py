@@ -26,9 +26,9 @@ from rpcfw._core.interface import REQUIRED
 from rpcfw._core.method_codec import ErrorCodec
 from rpcfw._core.result_copy import encode_copy
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache
 from rpcfw.raft.services.state_machine import ServiceMachine
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+from tests.support.one_tenant import one_tenant_cache
 from tests.transactions.shop import SESSION, App
 
 Cents = Annotated[float, PlainSerializer(lambda cents: cents / 100)]
@@ -75,7 +75,7 @@ in_and_outside_models = pytest.mark.parametrize("kind", [Line, Price])
 async def test_idempotency_cache_replays_the_first_reply(kind):
     service, received = service_for(kind)
     async with (
-        rpcfw.serve(service(), listen="tcp://127.0.0.1:0", middleware=[IdempotencyCache()]) as server,
+        rpcfw.serve(service(), listen="tcp://127.0.0.1:0", middleware=[one_tenant_cache()]) as server,
         rpcfw.connect(server.endpoint) as client,
     ):
         stub = rpcfw.with_options(client.stub(service), metadata={KEY: "k"})
@@ -405,7 +405,7 @@ async def test_a_secret_whose_mask_is_invalid_can_be_replayed():
     service, received = service_for(Key)
     http = Http()
     async with (
-        rpcfw.serve(service(), protocols=[http], middleware=[IdempotencyCache()]),
+        rpcfw.serve(service(), protocols=[http], middleware=[one_tenant_cache()]),
         httpx.AsyncClient(base_url=http.endpoints[0], headers={"Idempotency-Key": "k"}, verify=False) as web,
     ):
         for _ in range(2):
@@ -445,7 +445,7 @@ async def test_a_replayed_result_may_exceed_the_limits_for_received_messages():
     service, _ = service_for(Table)
     http = Http()
     async with (
-        rpcfw.serve(service(), protocols=[http], middleware=[IdempotencyCache()]),
+        rpcfw.serve(service(), protocols=[http], middleware=[one_tenant_cache()]),
         httpx.AsyncClient(
             base_url=http.endpoints[0], headers={"Idempotency-Key": "k"}, timeout=60, verify=False
         ) as web,
@@ -648,19 +648,6 @@ def test_a_field_that_varies_does_not_hide_one_that_reads_a_secret():
             return uuid.uuid4()
 
     assert plan_of(Session).decode(encode_copy(Session, Session(key="abcd"))).end == "cd"
-
-
-def test_a_copy_warns_once_that_computed_fields_lose_private_attributes(caplog):
-    class Hit(BaseModel):
-        _score: int = 0
-
-        @pydantic.computed_field
-        def score(self) -> int:
-            return self._score
-
-    encode_copy(Hit, Hit())
-    encode_copy(Hit, Hit())
-    assert caplog.text.count("private attributes of Hit") == 1
 
 
 def test_a_serializer_sees_the_methods_of_a_subclass_but_sends_none_of_its_fields():

@@ -19,6 +19,7 @@ from rpcfw._core.codec import json_encoder
 from rpcfw._core.interface import spec_of
 from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache, Outcome
+from tests.support.one_tenant import one_tenant_cache
 
 
 class Tables(sqlmodel.SQLModel, registry=sqlalchemy.orm.registry()):
@@ -131,7 +132,7 @@ async def test_a_replay_has_the_json_of_the_first_response(declared, wrap, middl
         async def run(self) -> declared:
             return wrap(data=[PAYMENT])
 
-    async with poster(Shop(), *middleware, IdempotencyCache()) as post:
+    async with poster(Shop(), *middleware, one_tenant_cache()) as post:
         first, replay = await post(), await post()
         binary = await post(accept="application/msgpack")
     assert first.json() == replay.json() == {"data": [json.loads(json_encoder(Payment)(PAYMENT))]}

@@ -6,6 +6,7 @@ A key of type `bytes` does not match across protocols.
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Mapping
 from hashlib import blake2b
 from uuid import UUID
@@ -23,6 +24,12 @@ from rpcfw.middleware.idempotency.digest import FORMAT, digest_of, given_argumen
 
 _MAX_KEY_BYTES = 256
 _DIGEST_BYTES = 16
+_RANDOM_UUID = re.compile(
+    r'"?[0-9a-f]{8}-?[0-9a-f]{4}-?[47][0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}"?', re.IGNORECASE
+)
+"""A UUID of version 4 or 7. The IETF's draft of the `Idempotency-Key` header puts it in quotes."""
+_KEY_AFTER_UNDO = re.compile("after [0-9a-f]{32}")
+"""The key with which a saga sends an undone step again. It has that step's random ID."""
 
 
 def key_of(call: Call, metadata: Mapping[str, str | bytes], scope: object = None) -> bytes:
@@ -43,8 +50,7 @@ def key_of(call: Call, metadata: Mapping[str, str | bytes], scope: object = None
         return b""
     # The bytes 0, 1 and 2 below separate the parts, so that keys with different parts cannot be equal.
     path = call.method.path.encode()
-    # A fake context in a test may have no principal.
-    user: str = getattr(call.server_context, "principal", NOBODY).name
+    user = user_of(call)
     if scope is not None:
         if not isinstance(scope, str | bytes | int | tuple | UUID):  # an object can change between attempts
             raise TypeError(
@@ -54,6 +60,17 @@ def key_of(call: Call, metadata: Mapping[str, str | bytes], scope: object = None
     if not user:
         return path + b"\0" + key
     return path + b"\1" + _digest(user.encode(errors="surrogatepass")) + key
+
+
+def user_of(call: Call) -> str:
+    """Return the name of a call's authenticated user, or an empty string."""
+    # A fake context in a test may have no principal.
+    return getattr(call.server_context, "principal", NOBODY).name
+
+
+def is_random(key: str | bytes) -> bool:
+    """Return whether a chosen key is random, so that no other caller will choose it too."""
+    return isinstance(key, str) and bool(_RANDOM_UUID.fullmatch(key) or _KEY_AFTER_UNDO.fullmatch(key))
 
 
 def digest_of_call(call: Call) -> bytes:

@@ -6,10 +6,11 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, Redirect, RpcError
-from rpcfw.middleware import IdempotencyCache, Retry
+from rpcfw.middleware import Retry
 from tests.client.cluster.fleet import Desk
 from tests.client.cluster.test_redirects import Group, Ledger
 from tests.support.harness import QUIET
+from tests.support.one_tenant import one_tenant_cache
 from tests.support.virtual_time import now, virtual_time
 
 FAILS = "fails"
@@ -47,7 +48,7 @@ class Members(Group):
                 listen=f"mem://{name}",
                 transports=self.transports,
                 limits=QUIET,
-                middleware=[IdempotencyCache()],
+                middleware=[one_tenant_cache()],
             )
             for name in views
         }

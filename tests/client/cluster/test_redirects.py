@@ -11,10 +11,11 @@ import pytest
 import rpcfw
 from rpcfw import CallRoute, Client, Code, Redirect, RpcError
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, Retry
+from rpcfw.middleware import IdempotencyKeys, Retry
 from rpcfw.router import ToLeader
 from rpcfw.transport import MemoryTransport
 from tests.support.harness import QUIET
+from tests.support.one_tenant import one_tenant_cache
 from tests.support.virtual_time import now, virtual_time
 
 
@@ -68,7 +69,7 @@ class Group:
                 listen=f"mem://{name}",
                 transports=self.transports,
                 limits=QUIET,
-                middleware=[IdempotencyCache()] if remembers else (),
+                middleware=[one_tenant_cache()] if remembers else (),
             )
             for name in names
         }

@@ -14,13 +14,13 @@ from rpcfw._core.interface import Marker
 from rpcfw._core.interface.http_mapping import status_of_declared
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache
 from rpcfw.transactions import OutcomeUnknown
 from tests.protocols.grpc.raw import GRPC, framed
 from tests.protocols.grpc.service import error_of, request, served
 from tests.protocols.grpc.test_browsers import CONNECT, over_http1, over_http2
 from tests.protocols.http import raw
 from tests.support.harness import limits
+from tests.support.one_tenant import one_tenant_cache
 from tests.support.virtual_time import virtual_time
 
 pytestmark = pytest.mark.both_loops(uvloop="scenarios")
@@ -134,7 +134,7 @@ async def test_a_key_makes_a_retry_safe_only_for_a_replicated_service():
         async def one(self) -> None:
             await self.reset()
 
-    async with raw.serving(Replica(), middleware=[IdempotencyCache()]) as site:
+    async with raw.serving(Replica(), middleware=[one_tenant_cache()]) as site:
         for name, key, status in [("one", "a", 503), ("one", "", 500), ("balance", "b", 500)]:
             assert (
                 await site.ask(f"/Ledger/{name}", {}, {"idempotency-key": key} if key else {})

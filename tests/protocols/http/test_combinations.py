@@ -12,8 +12,8 @@ import pytest
 
 import rpcfw
 from rpcfw import http
-from rpcfw.middleware import IdempotencyCache
 from tests.protocols.http.raw import request, serving
+from tests.support.one_tenant import one_tenant_cache
 
 
 async def is_allowed(allowed: bool) -> bool:
@@ -143,7 +143,7 @@ async def test_a_raw_event_stream_sends_its_headers_before_its_first_item():
 
 
 async def test_a_response_without_a_result_is_replayed():
-    async with serving(Api(), middleware=[IdempotencyCache()]) as site:
+    async with serving(Api(), middleware=[one_tenant_cache()]) as site:
         for _ in range(2):
             assert (await site.ask("GET /text?status=303", b"", {"idempotency-key": "1"})).status == 303
 

@@ -11,10 +11,10 @@ from rpcfw import http
 from rpcfw.auth import refused
 from rpcfw.grpc import Grpc
 from rpcfw.mcp import Mcp, tool
-from rpcfw.middleware import IdempotencyCache
 from tests.protocols.http.raw import CHUNKED, chunk, request, serving
 from tests.protocols.mcp.raw import tool_call
 from tests.support.harness import until
+from tests.support.one_tenant import one_tenant_cache
 
 
 async def is_signed_in() -> None:
@@ -66,7 +66,7 @@ class Store:
 )
 async def test_a_failed_call_rolls_back(asked, status):
     async with serving(
-        store := Store(), protocols=[http.Http(), Grpc(), Mcp()], middleware=[IdempotencyCache()]
+        store := Store(), protocols=[http.Http(), Grpc(), Mcp()], middleware=[one_tenant_cache()]
     ) as site:
         assert (await site.ask(*asked)).status == status
     assert store.events == ["rollback"]

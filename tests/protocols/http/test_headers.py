@@ -8,11 +8,11 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache
 from rpcfw.telemetry import Tracing
 from tests.protocols.http.raw import request, serving
 from tests.protocols.http.service import Service
 from tests.support.harness import limits
+from tests.support.one_tenant import one_tenant_cache
 from tests.support.virtual_time import now, virtual_time
 
 SHOP = "https://shop.example"
@@ -59,7 +59,7 @@ async def test_a_one_way_method_outlives_its_connection_and_counts_against_the_l
 
 
 async def test_a_request_with_the_same_idempotency_key_runs_once():
-    async with serving(Service(), middleware=[IdempotencyCache()]) as site:
+    async with serving(Service(), middleware=[one_tenant_cache()]) as site:
         keys = ["a", "a", "b", None, "a", "", ""]
         assert [(await site.ask("/T/add", b"", {"Idempotency-Key": key})).json() for key in keys] == [
             1,
@@ -76,7 +76,7 @@ async def test_a_request_with_the_same_idempotency_key_runs_once():
 
 @virtual_time
 async def test_a_retry_after_a_disconnect_joins_the_running_call():
-    async with serving(service := Service(), middleware=[IdempotencyCache()]) as site:
+    async with serving(service := Service(), middleware=[one_tenant_cache()]) as site:
         first = await site.send(request("/T/wait", b"", {"Idempotency-Key": "a"}))
         await service.started.wait()
         first.close()

@@ -14,9 +14,10 @@ from rpcfw import Code, http
 from rpcfw.auth import Login, public
 from rpcfw.files import write_file
 from rpcfw.grpc import Grpc
-from rpcfw.middleware import ErrorCodes, IdempotencyCache, Outcome
+from rpcfw.middleware import ErrorCodes, Outcome
 from rpcfw.middleware.idempotency.outcome import error_to_keep
 from tests.protocols.http.raw import serving
+from tests.support.one_tenant import one_tenant_cache
 
 HEADERS = {"X-Reason": "sold\r\nout", "Content-Length": "1", "Content-Type": "text/html", "bad name": "x"}
 
@@ -144,7 +145,7 @@ async def test_other_protocols_get_the_matching_code(scheme):
 
 async def test_a_replay_has_the_same_status_and_headers():
     shop = Shop()
-    async with serving(shop, http=fastapi_style(), middleware=[IdempotencyCache()]) as site:
+    async with serving(shop, http=fastapi_style(), middleware=[one_tenant_cache()]) as site:
         for _ in range(2):
             check_denied(await site.ask("/Shop/fail", {"status": 422}, {"idempotency-key": "a"}), 422)
     assert shop.runs == 1

@@ -12,9 +12,9 @@ import pytest
 import rpcfw
 from rpcfw.grpc import Grpc, from_servicer
 from rpcfw.mcp import Mcp, tool
-from rpcfw.middleware import IdempotencyCache
 from tests.protocols.http.raw import serving
 from tests.protocols.mcp.raw import message, tool_call
+from tests.support.one_tenant import one_tenant_cache
 
 
 async def call_each_kind(notes, server):
@@ -69,7 +69,7 @@ async def test_a_rejected_replay_receives_no_stored_metadata(notes):
 
     service, key = from_servicer(Notes(), notes.pb2), ("idempotency-key", "1")
     async with (
-        rpcfw.serve(service, protocols=[Grpc()], middleware=[IdempotencyCache()]) as server,
+        rpcfw.serve(service, protocols=[Grpc()], middleware=[one_tenant_cache()]) as server,
         grpc.aio.insecure_channel(f"127.0.0.1:{server.endpoint.port}") as channel,
     ):
         for has_access in (True, False, True):

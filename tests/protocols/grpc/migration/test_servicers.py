@@ -20,6 +20,7 @@ from rpcfw.auth import Login, StaticTokens, public
 from rpcfw.grpc import Grpc, from_servicer, interface_of
 from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache
+from tests.support.one_tenant import one_tenant_cache
 
 PAIRS = (("x-a", "1"), ("x-a", "2, 3"), ("x-b-bin", b"\0"), ("x-b-bin", b"\xff"))
 METHODS = ("Get", "List", "Import", "Edit")
@@ -314,7 +315,7 @@ def test_a_replicated_service_rejects_messages(notes):
 @pytest.mark.parametrize("use", ["headers", "trailers", "code"])
 async def test_a_replay_has_the_metadata_of_the_first_reply(notes, scheme, use):
     async with (
-        serve(notes, servicer_of(notes, "generators"), middleware=[IdempotencyCache()]) as server,
+        serve(notes, servicer_of(notes, "generators"), middleware=[one_tenant_cache()]) as server,
         rpcfw.connect(f"{scheme}://127.0.0.1:{server.endpoint.port}") as client,
     ):
         for _ in range(2):

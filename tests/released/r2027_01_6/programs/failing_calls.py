@@ -78,9 +78,9 @@ store: IdempotencyStore = Store()
 
 async def shop(host: Host) -> None:
     dedupe = (
-        IdempotencyCache(600.0, max_entries=100, max_bytes=1_000_000, store=None)
+        IdempotencyCache(600.0, max_entries=100, max_bytes=1_000_000, store=None, scope=lambda call: None)
         if host.name != "kept"
-        else IdempotencyCache(store=store)
+        else IdempotencyCache(store=store, scope=lambda call: None)
     )
     assert dedupe.memory
     limits = rpcfw.Limits(block_threshold_s=None)
