@@ -7,6 +7,9 @@ A secret is therefore stored unmasked if its mask is invalid, as for `Secret[int
 from it. Such a result is rejected if it also has a secret in a field that is not declared as one. A result is also
 rejected if a serializer inside `Json[...]` would change it again.
 
+A copy has no private attributes or subclasses, and is validated again. `check_computed_values` and `decode_copy`
+detect if that changes the reply.
+
 In JSON, a copied model inside `Any` has its fields by name, without aliases or computed fields. The exception is a
 replay of a call that first used JSON, which equals the first response if the store keeps `Outcome.result_for_json`.
 """
@@ -14,7 +17,7 @@ replay of a call that first used JSON, which equals the first response if the st
 from __future__ import annotations
 
 import contextlib
-import dataclasses
+import functools
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -29,16 +32,17 @@ from rpcfw._core.codec.plan import in_one_buffer
 from rpcfw._core.codec.send.json import with_declared_scalars, with_untyped_json
 from rpcfw._core.codec.send.undeclared import MessageReplacer, is_untyped, may_hold_untyped_messages
 from rpcfw._core.hints import SETS
-from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Node, PydanticClass, Record, node_of, per_node
-from rpcfw._core.tree.classes import changes_writers
-from rpcfw._core.tree.traits import has_encoding, holds_secrets, is_encoded, reads_secrets, runs_serializers
+from rpcfw._core.tree.classes import changes_writers, has_writers
+from rpcfw._core.tree.traits import (
+    has_encoding,
+    holds_secrets,
+    is_encoded,
+    reads_secrets,
+    runs_serializers,
+    runs_validators,
+)
 
-logger = get_logger("rpcfw")
-
-# `decode_copy` encodes a result again to compare it. These limits bound that cost; their values are not critical.
-_COMPARED_COPIES = 100
-_MAX_COMPARED_BYTES = 16 * 1024
 _Leaves = Counter[tuple[tuple[Any, ...], Any]]
 """The scalars of a message, each with the keys that lead to it. List positions are omitted, as sets have no order."""
 
@@ -49,7 +53,6 @@ def encode_copy(declared: Any, result: Any) -> bytes:
     Secrets are masked, unless the masks are invalid or other fields are computed from the secrets.
     """
     node = node_of(declared)
-    _warn_of_hidden_state(node)
     plan = plan_of(declared, stored=True)
     encode = in_one_buffer(plan.encode)
     result = with_declared_scalars(node)(result)  # a Decimal in a `float` field could not be decoded
@@ -103,37 +106,71 @@ def encode_copy_for_json(declared: Any, result: Any, copy: bytes) -> bytes:
 
 
 def decode_copy(declared: Any, copy: bytes) -> Any:
-    """Return the result in a copy. Warn if a validator changes the values in one of the first copies of a type."""
-    plan = plan_of(declared, stored=True)
-    result = receiving_arrays(plan.decode_stored)(copy)
-    if len(copy) >= _MAX_COMPARED_BYTES:
+    """Return the result in a copy. Raises MessageError if a validator changes a value that it has already validated."""
+    result = _restored(declared, copy)
+    if not node_of(declared).holds(runs_validators):
         return result
-    comparisons = _comparisons(node_of(declared))
-    if comparisons.remaining <= 0:
-        return result
-    comparisons.remaining -= 1
-    with contextlib.suppress(Exception):  # the reply reports a value that cannot be encoded
-        if changed := _leaves_of(copy) - _leaves_of(in_one_buffer(plan.encode)(result)):
-            comparisons.remaining = 0  # warn only once
-            path, _ = next(iter(changed))
-            logger.warning(
-                "in_process and IdempotencyCache validate a result again, which changed %s of %r; make the "
-                "validator leave its own output unchanged",
-                ".".join(map(str, path)),
-                declared,
+    stored, restored = _leaves_of(copy), _leaves_of(encode_copy(declared, result))
+    # Another version of the type may have written the copy, so ignore the fields that only one of the two has.
+    shared_paths = {path for path, _ in stored} & {path for path, _ in restored}
+    for path, _ in (stored - restored) + (restored - stored):
+        if path in shared_paths:
+            raise MessageError(
+                f"validating a copy of the result changes {_name_of(path)}; make the validator leave its own output "
+                "unchanged"
             )
     return result
 
 
-@dataclasses.dataclass(slots=True)
-class _Countdown:
-    remaining: int
+def check_computed_values(declared: Any, result: Any, copy: bytes) -> None:
+    """Raise MessageError if the JSON of a copy would differ, because it lacks private attributes or a subclass."""
+    models = _models_with_writers(node_of(declared))
+    if not any(map(_has_hidden_state, models)):
+        return
+    before = _json_leaves(declared, result)
+    copied = _json_leaves(declared, _restored(declared, copy))
+    if before == copied:
+        return
+    # A field that reads a clock or a random number also differs between two encodings of the original.
+    for path, _ in (before & _json_leaves(declared, result)) - copied:
+        raise MessageError(
+            f"a copy of the result has no private attributes or subclasses, which changes {_name_of(path)}; "
+            "store the input of that value in a declared field, which can have exclude=True"
+        )
+
+
+def has_same_fields(declared: Any, result: Any, copy: bytes) -> bool:
+    """Return whether a copy is sent like its original in the formats that have no computed fields."""
+    encode = in_one_buffer(plan_of(declared).encode)
+    return _leaves_of(encode(_restored(declared, copy))) == _leaves_of(encode(result))
+
+
+def _restored(declared: Any, copy: bytes) -> Any:
+    return receiving_arrays(plan_of(declared, stored=True).decode_stored)(copy)
+
+
+def _has_hidden_state(model: type) -> bool:
+    """Return whether the serializers of a model may read a private attribute, or a subclass's override."""
+    if getattr(model, "__private_attributes__", None):
+        return True
+    return any(changes_writers(each, model) or _has_hidden_state(each) for each in model.__subclasses__())
 
 
 @per_node
-def _comparisons(node: Node) -> _Countdown:
-    """Return the shared count of the copies of a type that are still to be compared."""
-    return _Countdown(_COMPARED_COPIES if node.holds(PydanticClass) and not holds_secrets(node) else 0)
+def _models_with_writers(node: Node) -> set[type]:
+    """Return the classes in a type that have a computed field or a serializer."""
+    return {part.cls for part in node.walk() if has_writers(part.cls)}
+
+
+def _name_of(path: tuple[Any, ...]) -> str:
+    return ".".join(map(str, path)) or "its value"
+
+
+def _json_leaves(declared: Any, value: Any) -> _Leaves:
+    try:
+        return Counter(_leaves(msgspec.json.decode(json_encoder(declared)(value))))
+    except Exception:  # the value has no JSON, or a serializer does not expect a mask or a missing attribute
+        return Counter()
 
 
 @per_node
@@ -146,13 +183,7 @@ def _has_serializer_in_json(node: Node) -> bool:
 def _needs_secrets(declared: Any, result: Any, masked: bytes, reveal: Callable[[], bytes]) -> bool:
     """Return whether the masks make a copy invalid, or change the JSON of its other fields."""
     decode = plan_of(declared, stored=True).decode_stored
-
-    def written(value: Any) -> _Leaves:
-        try:
-            return Counter(_leaves(msgspec.json.decode(json_encoder(declared)(value))))
-        except Exception:  # the value has no JSON, or a serializer does not expect a mask
-            return Counter()
-
+    written = functools.partial(_json_leaves, declared)
     try:
         copy = decode(masked)
     except Exception:  # a validator may raise anything for input that it does not expect
@@ -179,6 +210,8 @@ def _leaves(data: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, 
     elif isinstance(data, list):
         for item in data:
             yield from _leaves(item, path)
+    elif data != data:  # NaN would never match its copy
+        yield path, "NaN"
     # An `Ext` is not hashable, so a `Counter` cannot hold it.
     elif not isinstance(data, msgspec.msgpack.Ext):
         yield path, data
@@ -201,17 +234,3 @@ def _embedded_json(node: Node, message: bytes) -> _Leaves:
                 # `repr` makes the document one leaf, so that its order is compared too. A copy may reorder a set.
                 found.update(_leaves(data if has_sets else repr(data), path))
     return found
-
-
-@per_node
-def _warn_of_hidden_state(node: Node) -> None:
-    for model in dict.fromkeys(part.cls for part in node.walk() if isinstance(part, PydanticClass)):
-        has_subclass = any(changes_writers(each, model) for each in model.__subclasses__())
-        has_private = getattr(model, "__private_attributes__", None) and model.model_computed_fields
-        if has_subclass or has_private:
-            logger.warning(
-                "in_process and IdempotencyCache do not copy the %s of %s; if a computed field or a serializer "
-                "depends on them, store its input in a declared field",
-                "subclasses" if has_subclass else "private attributes",
-                model.__name__,
-            )

@@ -137,7 +137,7 @@ def unreadable(method: MethodSpec, problem: Exception) -> RpcError:
     counting_repeats(logger, method.path, problem).warning(
         "failed to decode the stored outcome of a call to %s: %r", method.path, problem
     )
-    return unknown_outcome(method, "the stored outcome does not match this server's version of the method")
+    return unknown_outcome(method, "this server cannot restore the stored outcome; its log says why")
 
 
 def error_to_keep(method: MethodSpec, error: Exception) -> Exception:

@@ -1,0 +1,92 @@
+"""Converts the arguments and results of calls in the process pool to bytes, and back.
+
+A value is encoded as its declared type, which is fast and also converts rows and dicts. But decoding omits private
+attributes and subclasses, and runs validators again. If that would change the value, it is pickled instead.
+"""
+
+from __future__ import annotations
+
+import pickle  # noqa: TID251  # only between a server and its own pool, never for a peer's bytes
+from collections.abc import Callable
+from typing import Any
+
+from rpcfw._core.codec import plan_of
+from rpcfw._core.codec.common.arrays import receiving_arrays
+from rpcfw._core.codec.send.conform import writable_maker
+from rpcfw._core.codec.send.undeclared import is_untyped, may_hold_untyped_messages, with_loaded_rows
+from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.result_copy import check_computed_values, decode_copy, encode_copy
+from rpcfw._core.tree import Node, node_of
+from rpcfw._core.tree.traits import runs_serializers, runs_validators
+
+_PICKLED = b"\xc1"
+"""The prefix of a pickled value. It is invalid in MessagePack."""
+
+
+def pack_arguments(codec: MethodCodec, arguments: tuple[Any, ...]) -> bytes:
+    """Return the arguments of a call as bytes. Raises RpcError if they cannot be encoded."""
+    data = codec.encode_arguments(arguments)
+    if not any(node.holds(_may_change) for node in codec.arguments.nodes):
+        return data
+    if _is_restored(codec.arguments.decode_stored, data, arguments):
+        return data
+    return _pickled(arguments) or data
+
+
+def unpack_arguments(codec: MethodCodec, data: bytes) -> Any:
+    """Return the arguments that `pack_arguments` has packed."""
+    return _unpacked(codec.arguments.decode_stored, data)
+
+
+def pack_result(declared: Any, result: Any) -> bytes:
+    """Return a result or stream item as bytes. Raises an exception if it cannot be passed on unchanged."""
+    node = node_of(declared)
+    has_untyped_messages = node.holds(is_untyped) and may_hold_untyped_messages(node, result)
+    if not has_untyped_messages and not node.holds(_may_change):
+        return encode_copy(declared, result)
+    # Rows can only be read in this process, and a dict would not equal the model that it is decoded as.
+    result = with_loaded_rows(writable_maker(node)(result))
+    data = encode_copy(declared, result)
+    if _is_restored(plan_of(declared, stored=True).decode_stored, data, result):
+        return data
+    if pickled := _pickled(result):
+        return pickled
+    # The difference may be harmless, such as a lock in a private attribute. These raise an error if it is not.
+    check_computed_values(declared, result, data)
+    decode_copy(declared, data)
+    return data
+
+
+def unpack_result(declared: Any, data: bytes) -> Any:
+    """Return the result that `pack_result` has packed."""
+    return _unpacked(plan_of(declared, stored=True).decode_stored, data)
+
+
+def _may_change(node: Node) -> bool:
+    """Return whether a decoded value of a type, without its children, can differ from the original."""
+    has_private_attributes = bool(getattr(node.cls, "__private_attributes__", None))
+    return has_private_attributes or runs_validators(node) or runs_serializers(node)
+
+
+def _is_restored(decode: Callable[[bytes], Any], data: bytes, value: object) -> bool:
+    """Return whether data decodes to a value. pydantic also compares the classes and the private attributes."""
+    try:
+        return bool(_unpacked(decode, data) == value)
+    except Exception:  # a validator may reject its own output, and arrays cannot be compared
+        return False
+
+
+def _pickled(value: object) -> bytes | None:
+    """Return a pickled value with its prefix, or None if it cannot be pickled and restored."""
+    try:
+        data = pickle.dumps(value)
+        pickle.loads(data)
+    except Exception:  # a class's own `__reduce__` may raise anything
+        return None
+    return _PICKLED + data
+
+
+def _unpacked(decode: Callable[[bytes], Any], data: bytes) -> Any:
+    if data[:1] == _PICKLED:
+        return pickle.loads(memoryview(data)[1:])
+    return receiving_arrays(decode)(data)
