@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from rpcfw.config.keys import names_of, warn_once
+from rpcfw.config.source import ConfigError
 
 Contents = dict[str, str | None]
 """The bytes of each file as Latin-1 text, or None for a missing one."""
@@ -47,12 +48,14 @@ def last_good(models: Iterable[Any], earlier: Contents) -> Contents:
     return contents
 
 
-def env_texts(model: Any, contents: Contents) -> Iterator[tuple[str, str]]:
-    """Yield the name and text of each `env_file`, in the encoding that pydantic-settings uses."""
+def check_not_joined(model: Any, contents: Contents) -> None:
+    """Raise ConfigError for a byte order mark inside an `env_file`. pydantic-settings would lose the next variable."""
     encoding = model.model_config.get("env_file_encoding") or "utf-8"
     for name in map(str, _paths(model, "env_file")):
         text = (contents.get(name) or "").encode("latin-1").decode(encoding, "ignore")
-        yield name, text.removeprefix("\N{BYTE ORDER MARK}")
+        if (at := text.find("\N{BYTE ORDER MARK}", 1)) > 0:
+            line = text.count("\n", 0, at) + 1
+            raise ConfigError(name, "", f"line {line}: replace the byte order mark with a line break")
 
 
 @contextlib.contextmanager

@@ -21,7 +21,6 @@ from pydantic_core import to_jsonable_python
 from pydantic_settings.sources.utils import parse_env_vars
 
 from rpcfw._core.hints import class_of, parts_of
-from rpcfw.config.joined_files import check_not_joined
 from rpcfw.config.keys import (
     Key,
     KeyMatcher,
@@ -36,8 +35,8 @@ from rpcfw.config.keys import (
     unwrapped,
     warn_once,
 )
-from rpcfw.config.own_files import Contents, env_texts, last_good, substitutes
-from rpcfw.config.source import BinaryValue, ConfigError, EnvFile, FileValue, Folder, Variable, merged
+from rpcfw.config.own_files import Contents, check_not_joined, last_good, substitutes
+from rpcfw.config.source import BinaryValue, ConfigError, FileValue, Folder, Variable, merged
 from rpcfw.config.values import parse_float
 
 T = TypeVar("T", bound=BaseModel)
@@ -97,8 +96,7 @@ class ConfigSnapshot(Generic[T]):
         if rereads:
             self.own_files = last_good((each for _, each in _settings_classes(model)), self.own_files)
         for _, each in _settings_classes(model):
-            for name, text in env_texts(each, self.own_files):
-                check_not_joined(name, text, each)
+            check_not_joined(each, self.own_files)
         with substitutes(model, self.own_files) as files:
             below, above = self._sources_of_class(model, files)
         self._add_nested_files()
@@ -212,8 +210,6 @@ class ConfigSnapshot(Generic[T]):
         variables: dict[str, tuple[str, Variable]] = {}
         files = document.files if isinstance(document, Folder) else {name: document}
         for file, part in files.items():
-            if isinstance(part, EnvFile):
-                check_not_joined(file, part.text, self._model)
             own = {key: (file, value) for key, value in part.items() if isinstance(value, Variable)}
             variables |= own
             if self._add_tables(file, {key: value for key, value in part.items() if key not in own}):

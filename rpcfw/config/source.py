@@ -86,12 +86,6 @@ class BinaryValue(FileValue):
     """The contents of a file that is not text, in hexadecimal."""
 
 
-class EnvFile(dict[str, Any]):
-    """The variables of a .env file, with its text."""
-
-    text = ""
-
-
 class Folder(dict[str, Any]):
     """The merged document of a folder, with the document and the checkpoint of each file."""
 
@@ -248,8 +242,9 @@ def _parse_toml(text: str) -> Any:
 
 
 def _parse_env(text: str) -> Any:
-    variables = EnvFile()
-    variables.text = text
+    variables: dict[str, str] = {}
+    # If files were joined, a byte order mark starts the next one, even if the previous one has no final line break.
+    text = text.replace("\N{BYTE ORDER MARK}", "\n")
     for binding in parse_stream(io.StringIO(text)):
         original = binding.original.string
         # python-dotenv counts the blank lines before a binding as part of it.

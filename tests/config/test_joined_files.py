@@ -1,21 +1,14 @@
 """A variable in .env files that were joined with `cat` is read or reported."""
 
 import pytest
-from pydantic import BaseModel, Field
 from pydantic_settings import BaseSettings
 
 from rpcfw.config import Config, ConfigError
 
 
-class Database(BaseModel):
-    host: str = ""
-
-
-class Shop(BaseSettings, env_prefix="SHOP_", env_nested_delimiter="__", extra="ignore"):
+class Shop(BaseSettings, env_prefix="SHOP_", extra="ignore"):
     title: str = ""
     port: int = 0
-    database: Database = Database()
-    region: str = Field("", alias="CLOUD_REGION")
 
 
 class Unprefixed(BaseSettings, extra="ignore"):
@@ -35,50 +28,15 @@ def load(request, tmp_path):
     return load
 
 
+@pytest.mark.parametrize("ending", ["\r\n", "", "\n# the end"])
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_each_file_may_have_a_byte_order_mark(tmp_path, encoding):
+def test_each_file_may_have_a_byte_order_mark(tmp_path, encoding, ending):
     path = tmp_path / "shop.env"
-    path.write_bytes("SHOP_TITLE=Tea\r\n".encode(encoding) + "SHOP_PORT=80\r\n".encode(encoding))
+    path.write_bytes(f"SHOP_TITLE=Tea{ending}".encode(encoding) + "SHOP_PORT=80\r\n".encode(encoding))
     assert Config(Shop, path).current == Shop(title="Tea", port=80)
 
 
-@pytest.mark.parametrize(
-    "last",
-    [
-        "SHOP_TITLE=hunter2",
-        "SHOP_TITLE=",
-        "LEVEL=INFO",
-        "ZONE=eu-west-1",
-        "# the end",
-        "# A=true",
-        'A="b" # c',
-    ],
-)
-@pytest.mark.parametrize(
-    "first", ["SHOP_PORT=80", "export SHOP_PORT=80", "SHOP_DATABASE__HOST=db", "CLOUD_REGION=eu", "\ufeffB=1"]
-)
-def test_a_missing_line_break_is_reported(load, last, first):
-    with pytest.raises(ConfigError, match=r"shop\.env: line 3: .*line") as caught:
-        load(Shop, f"A=1\n\n{last}{first}\n".encode())
-    assert "hunter2" not in str(caught.value)
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        "SUPPORT=1",
-        "# PORT=1",
-        "#export DB_PORT=1",
-        "# Set S3_PORT=1, SUPPORT=1 or `PORT=1` if needed",
-        "ODBC=DRIVER=x;PORT=5432",
-        "URL=https://shop.example/?PORT=1&TITLE=a",
-        "OPTIONS=--env PORT=1",
-        "KEY=c2VjcmV0PORT=",
-        'OPTIONS="-DPORT=1"',
-        "java.options = '-DPORT=1'",
-        'TEXT="a\\"\nbPORT=1"',
-    ],
-)
+@pytest.mark.parametrize("line", ["# Run the tests with E2E_PORT=9000", "# 当PORT=1时", "OPTIONS=-DPORT=1"])
 def test_other_uses_of_a_name_are_accepted(load, line):
     assert load(Unprefixed, f"{line}\nPORT=80\n".encode()).port == 80
 
