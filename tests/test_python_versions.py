@@ -10,7 +10,7 @@ import pytest
 import rpcfw
 import rpcfw.grpc
 import rpcfw.http
-from rpcfw._core.checks.function_bodies import returns_nothing
+from rpcfw._core.checks.function_bodies import returns_nothing, yields_nothing
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw.transport import MemoryTransport
 
@@ -129,3 +129,29 @@ async def test_cancelling_a_shared_future_cancels_its_waiters():
     shared.cancel()
     await asyncio.wait([waiter])
     assert waiter.cancelled()
+
+
+@pytest.mark.parametrize("keyword", ["def", "async def"])
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        ("yield", True),
+        ("yield None", True),
+        ("with lock: yield", True),
+        ("try: yield\n finally: close()", True),
+        ("if lock: yield\n else: yield", True),
+        ("for each in lock: check(each)\n yield", True),
+        ("if lock: raise KeyError\n yield", True),
+        ("try: check()\n except KeyError: pass\n yield", True),
+        ("WAIT check()\n yield\n WAIT close()", True),
+        ("yield find()", False),
+        ("yield WAIT find()", False),
+        ("yield user or None", False),
+        ("yield user if lock else None", False),
+        ("if lock: yield\n else: yield user", False),
+    ],
+)
+def test_a_bare_yield_is_recognized(keyword, body, expected):
+    body = body.replace("WAIT", "" if keyword == "def" else "await").replace("\n  ", "\n ").strip()
+    exec(f"{keyword} guard():\n {body}", names := {})
+    assert yields_nothing(names["guard"]) == expected

@@ -1,10 +1,10 @@
-"""Reads the body of a function, so that three mistakes are reported at startup instead of during a call.
+"""Reads the body of a function, to report mistakes at startup, and to recognize a guard that has no result.
 
-The checks find a body that is empty, one that awaits, and one that never returns a value.
+The checks find a body that is empty, one that awaits, and one that never returns or yields a value.
 
 This is the only module that reads bytecode instructions. Python has no other API for a function's body, and the source
 is missing in frozen applications and may have changed since the import. Unknown instructions make each check return
-False, so a new version of Python can lose an error message, but does not reject a correct program.
+False. A new version of Python can therefore lose an error message or require a guard's annotation, but admits no call.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import ast
 import dis
 import functools
 import inspect
+import itertools
 from collections.abc import Callable
 from types import CodeType, FunctionType
 from typing import Any
@@ -43,20 +44,37 @@ def returns_nothing(function: object) -> bool:
 def _returns_nothing(code: CodeType) -> bool:
     if code.co_flags & _GENERATOR:
         return False
-    return_count, previous = 0, None
-    for step in dis.get_instructions(code):
+    return_count = 0
+    for previous, step in itertools.pairwise(dis.get_instructions(code)):
         if step.opname == "RETURN_VALUE":
-            is_none = previous is not None and previous.opname in _CONSTANT_LOADS and previous.argval is None
-            # A jump can arrive here with another value, as in `return value or None`.
-            if not is_none or step.is_jump_target:
+            if not _takes_none(previous, step):
                 return False
             return_count += 1
         elif step.opname == "RETURN_CONST":  # Python 3.12 and 3.13
             if step.argval is not None:
                 return False
             return_count += 1
-        previous = step
     return return_count > 0
+
+
+def yields_nothing(function: FunctionType) -> bool:
+    """Return whether a generator function yields, but never a value."""
+    # In an async generator, each `await` also has a YIELD_VALUE. Only a `yield` wraps its value first.
+    is_async = inspect.isasyncgenfunction(function)
+    yield_count = 0
+    for previous, step in itertools.pairwise(dis.get_instructions(function)):
+        is_wrap = step.opname == "ASYNC_GEN_WRAP" or step.argrepr == "INTRINSIC_ASYNC_GEN_WRAP"
+        if is_wrap or (step.opname == "YIELD_VALUE" and not is_async):
+            if not _takes_none(previous, step):
+                return False
+            yield_count += 1
+    return yield_count > 0
+
+
+def _takes_none(previous: dis.Instruction, step: dis.Instruction) -> bool:
+    """Return whether an instruction always receives the constant None."""
+    # A jump can arrive with another value, as in `return value or None`.
+    return previous.opname in _CONSTANT_LOADS and previous.argval is None and not step.is_jump_target
 
 
 def definition_of(function: CodeType) -> ast.AST | None:

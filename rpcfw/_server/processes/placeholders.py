@@ -21,7 +21,7 @@ class Unavailable:
         raise TypeError(self.__message)
 
     __getattr__ = __call__ = __bool__ = __eq__ = __hash__ = __str__ = _fail
-    __len__ = __iter__ = __next__ = __getitem__ = __setitem__ = _fail
+    __len__ = __iter__ = __next__ = __contains__ = __getitem__ = __setitem__ = _fail
     __enter__ = __exit__ = __aenter__ = __aexit__ = _fail
 
 
