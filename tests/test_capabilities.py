@@ -22,7 +22,7 @@ PRIVATE = re.compile(r"_[a-z]\w+|__rpcfw_\w+")
 OF_LIBRARIES = {
     *("_fields", "_make", "_missing_", "_boundary_"),  # named tuples and enums
     *("_json_serializer", "_sa_original_init"),  # SQLAlchemy
-    *("_instance", "_filter"),  # OpenTelemetry
+    *("_instance", "_filter", "_propagators"),  # OpenTelemetry
     *("_ssl_protocol", "_transport", "_event_loop_policy"),  # asyncio
     "_nest_patched",  # nest_asyncio
 }

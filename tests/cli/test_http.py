@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 import rpcfw
-from rpcfw._cli.serve.hints import hint_of
+from rpcfw._cli.hints import hint_of
 from rpcfw.http import Http
 from tests.cli.conftest import TIMEOUT_S
 

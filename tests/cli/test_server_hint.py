@@ -8,7 +8,7 @@ import pytest
 import trustme
 
 import rpcfw
-from rpcfw._cli.serve.hints import hint_of, tls_options
+from rpcfw._cli.hints import hint_of, tls_options
 from rpcfw.auth import Authenticator, ClientCertificates, Login, Principal, StaticTokens
 from rpcfw.middleware import IdempotencyCache, only_for
 from tests.transport.issue import write_certificate

@@ -11,9 +11,9 @@ from collections.abc import Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
+from rpcfw._cli.hints import LOOPBACK
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, say
-from rpcfw._cli.serve.hints import LOOPBACK
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
 from rpcfw._core.endpoint import without_password as shown
 from rpcfw._core.server_settings import ServerSettings

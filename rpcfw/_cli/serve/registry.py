@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import Sequence
 
 import rpcfw
+from rpcfw._cli.hints import LOOPBACK
 from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._cli.replication import read_secret
 from rpcfw._cli.serve.app_loader import opened
-from rpcfw._cli.serve.hints import LOOPBACK
 from rpcfw._cli.serve.log import start_logging
 from rpcfw._cli.serve.run import RunOptions, loop_factory, prepare_process, serve_opened
 from rpcfw._cli.serve.shutdown import Shutdown
