@@ -10,7 +10,7 @@ from rpcfw.auth.certificates import ClientCertificates
 from rpcfw.auth.credentials import bearer_token, refused
 from rpcfw.auth.login import Authenticator, Login
 from rpcfw.auth.on_behalf import OnBehalf, on_behalf_of
-from rpcfw.auth.rules import AccessRule, public, requires
+from rpcfw.auth.rules import AccessRule, acting_as, public, requires
 from rpcfw.auth.static_tokens import StaticTokens, hash_token
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ __all__ = [
     "Principal",
     "StaticTokens",
     "Token",
+    "acting_as",
     "bearer_token",
     "hash_token",
     "on_behalf_of",
