@@ -7,24 +7,35 @@ import contextlib
 import hashlib
 import math
 import os
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, TypeVar
 
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.text_input import TextError, text_of
 
 logger = get_logger("rpcfw.auth")
 
 T = TypeVar("T")
 _CHECK_INTERVAL_S = 1.0
 """Minimum interval between checks for changes."""
+_REWRITE_S = 3.0
+"""How long a file can be empty because an editor or a script is rewriting it."""
 
 
 class FollowedText:
-    """Returns the last valid contents of a file when called. Creating it raises ValueError if there are none."""
+    """Returns the last valid contents of a file when called. Creating it raises ValueError if there are none.
 
-    def __init__(self, path: Path, parse: Callable[[bytes], str]) -> None:
-        self._file = FollowedFile(path, parse)
+    Args:
+        path: The path of the file.
+        parse: Converts the file's bytes to the text; see `FollowedFile`.
+        grants_access: Whether callers are compared with the text. If so, it becomes "" once the file stays empty.
+    """
+
+    def __init__(self, path: Path, parse: Callable[[bytes], str], *, grants_access: bool = False) -> None:
+        self._grants_access = grants_access
+        self._file = FollowedFile(path, parse, if_empty="" if grants_access else None)
         # The worker processes of `rpcfw run` keep the last valid content in a private folder. A worker that replaces a
         # crashed one can then start even if the file is invalid at that moment.
         folder = os.environ.get("RPCFW_WORKER_COPIES")
@@ -41,7 +52,8 @@ class FollowedText:
     def __call__(self) -> str:
         """Return the contents, checking the file at most once a second."""
         with contextlib.suppress(RuntimeError):  # no event loop is running yet
-            if self._is_regular and (text := self._file.changed()):
+            text = self._file.changed() if self._is_regular else None
+            if text is not None and (text or self._grants_access):
                 self._keep(text)
         return self._text
 
@@ -60,11 +72,17 @@ class FollowedFile(Generic[T]):
     Args:
         path: The path of the file.
         parse: Converts the file's bytes to a value. If it raises ValueError, the message must not quote the content.
+        if_empty: The value once the file has been empty for a few seconds. Pass one that admits nobody if the file
+            grants access. By default, an empty file is ignored like any other invalid one.
     """
 
-    def __init__(self, path: Path, parse: Callable[[bytes], T]) -> None:
+    def __init__(self, path: Path, parse: Callable[[bytes], T], *, if_empty: T | None = None) -> None:
         self.path = path
         self._parse = parse
+        self._if_empty = if_empty
+        self._emptied_at = (
+            math.inf
+        )  # the Unix time since which the file is empty, until `changed` reports that
         self._stamp: tuple[int, ...] | None = None
         self._is_unreadable = False  # a lack of file descriptors can end without a change of the file
         self._checked_at = -math.inf
@@ -73,8 +91,13 @@ class FollowedFile(Generic[T]):
         """Read and parse the file. Raises ValueError, with the path in the message, if that fails."""
         self._stamp = self._current_stamp()
         self._is_unreadable = False
+        self._emptied_at = math.inf
         try:
-            return self._parse(self.path.read_bytes())
+            data = self.path.read_bytes()
+            if self._if_empty is not None and _is_blank(data):
+                # An idle server reads the file long after it was emptied. A file server's clock may be ahead.
+                self._emptied_at = min(self.path.stat().st_mtime, time.time())
+            return self._parse(data)
         except OSError as error:
             self._is_unreadable = True
             raise ValueError(f"cannot read {self.path}: {error.strerror}") from None
@@ -92,15 +115,22 @@ class FollowedFile(Generic[T]):
             return None
         self._checked_at = now
         has_changed = self._current_stamp() != self._stamp
-        if not has_changed and not self._is_unreadable:
+        if has_changed or self._is_unreadable:
+            try:
+                return self.read()
+            except ValueError as error:
+                is_repeated = self._is_unreadable and not has_changed
+                if not is_repeated and not self._stays_empty:
+                    logger.warning("%s; still using its previous content", error)
+        if not self._stays_empty:
             return None
-        try:
-            return self.read()
-        except ValueError as error:
-            is_repeated = self._is_unreadable and not has_changed
-            if not is_repeated:
-                logger.warning("%s; still using its previous content", error)
-            return None
+        logger.warning("%s is empty, so it admits nobody", self.path)
+        self._emptied_at = math.inf
+        return self._if_empty
+
+    @property
+    def _stays_empty(self) -> bool:
+        return time.time() - self._emptied_at >= _REWRITE_S  # files have real times, even in a simulation
 
     def force_check(self) -> None:
         """Make the next call to `changed` check the file regardless of the polling interval."""
@@ -112,3 +142,10 @@ class FollowedFile(Generic[T]):
         except OSError:
             return None
         return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+
+
+def _is_blank(data: bytes) -> bool:
+    try:
+        return not text_of(data).strip()
+    except TextError:
+        return False

@@ -140,9 +140,12 @@ class Statistics(Observer):
 
 
 def follow_token(token: str | Path) -> Callable[[], str]:
-    """Return a function that returns a token, or the current one in a file. Raises ValueError if it is invalid."""
+    """Return a function that returns a token, or the current one in a file, which is "" if the file was emptied.
+
+    Raises ValueError if the token is invalid.
+    """
     if isinstance(token, Path):
-        return FollowedText(token, lambda data: check_token(text_of(data)))
+        return FollowedText(token, lambda data: check_token(text_of(data)), grants_access=True)
     checked = check_token(token)
     return lambda: checked
 
@@ -159,9 +162,9 @@ def check_token(token: object) -> str:
 
 
 def require_token(token: str) -> None:
-    """Raise RpcError unless the current call has `token` as its bearer token."""
+    """Raise RpcError unless the current call has `token` as its bearer token. An empty one admits nobody."""
     sent = bearer_token(current_call()) or ""
-    if not hmac.compare_digest(sent.encode(errors="replace"), token.encode()):
+    if not token or not hmac.compare_digest(sent.encode(errors="replace"), token.encode()):
         message = "the token is missing or wrong"
         raise RpcError(Code.UNAUTHENTICATED, message, {WRONG_TOKEN: True}, executed=False)
 
