@@ -44,10 +44,23 @@ class VerifyingKey:
     Attributes:
         id: The key ID, or None if the key has none.
         by_algorithm: The key in the form that PyJWT accepts, for each compatible algorithm.
+        issuer: The only issuer that may use the key, from a JSON Web Key's ``issuer`` member, or None for any.
     """
 
     id: str | None
     by_algorithm: Mapping[str, Any]
+    issuer: str | None = None
+
+    def is_for_issuer_of(self, claims: Mapping[str, Any]) -> bool:
+        """Return whether a token's issuer may use this key. Microsoft Entra has one key set for all its tenants."""
+        if self.issuer is None:
+            return True
+        tenant = str(claims.get("tid"))
+        names = [claims.get("iss")]
+        # A key that Entra publishes for a tenant's version 2.0 issuer also signs its version 1.0 tokens.
+        if f"https://sts.windows.net/{tenant}/" in names:
+            names.append(f"https://login.microsoftonline.com/{tenant}/v2.0")
+        return self.issuer.replace("{tenantid}", tenant) in names
 
 
 def check_algorithms(algorithms: Sequence[str]) -> tuple[str, ...]:
@@ -212,5 +225,9 @@ def _load_key(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[
         key = key.public_key() if hasattr(key, "public_key") else key
         # PyJWT 2.16 added `Key`, and deprecated keys that are not bound to an algorithm.
         by_algorithm[algorithm] = jwt.Key.load(key, algorithm) if hasattr(jwt, "Key") else key
-    usable = VerifyingKey(name, by_algorithm) if by_algorithm else None
-    return usable, length_error
+    if not by_algorithm:
+        return None, length_error
+    issuer = None
+    if isinstance(given, Mapping) and given.get("issuer"):
+        issuer = str(given["issuer"])
+    return VerifyingKey(name, by_algorithm, issuer), length_error

@@ -247,9 +247,13 @@ def test_unsafe_options_are_rejected_without_a_request(options, problem):
 
 @pytest.mark.parametrize("count", [0, 1])
 async def test_another_scheme_is_accepted_beside_bearer(count):
-    others = [JwtTokens(jwk("EdDSA"), algorithms=["EdDSA"], issuer=None, audience="api")] * count
+    others = [
+        JwtTokens(jwk("EdDSA"), algorithms=["EdDSA"], issuer=None, audience="api", roles="roles")
+    ] * count
     async with Provider() as provider:
-        provider.tokens = JwtTokens(jwk(), algorithms=["ES256"], issuer=None, audience="api", scheme="Token")
+        provider.tokens = JwtTokens(
+            jwk(), algorithms=["ES256"], issuer=None, audience="api", roles="roles", scheme="Token"
+        )
         assert {
             await provider.outcome(scheme=each, others=others) for each in ("Token", "token", "Bearer")
         } == {"ada"}

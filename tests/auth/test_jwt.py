@@ -307,12 +307,13 @@ async def test_a_token_is_accepted_by_any_of_several_verifiers():
     async def unreachable() -> Any:
         raise AssertionError("keys are not fetched for the token of another issuer")
 
+    trusted: dict[str, Any] = {"audience": "orders", "roles": "roles"}
     login = Login(
-        JwtTokens(unreachable, algorithms=["ES256"], issuer="https://down.shop", audience="orders"),
-        JwtTokens(pem(OURS), algorithms=["ES256"], **RULES),
+        JwtTokens(unreachable, algorithms=["ES256"], issuer="https://down.shop", **trusted),
+        JwtTokens(pem(OURS), algorithms=["ES256"], issuer="https://login.shop", **trusted),
         lambda call: rpcfw.Principal("guest"),
-        JwtTokens(SECRET, algorithms=["HS256"], **RULES),
-        JwtTokens(pem(OTHER), algorithms=["ES256"], issuer="https://staff.shop", audience="orders"),
+        JwtTokens(SECRET, algorithms=["HS256"], issuer="https://login.shop", **trusted),
+        JwtTokens(pem(OTHER), algorithms=["ES256"], issuer="https://staff.shop", **trusted),
     )
     for token in (signed(), signed(SECRET, "HS256"), signed(OTHER, iss="https://staff.shop")) * 2:
         assert (await admitted(login, token)).name == "ada"

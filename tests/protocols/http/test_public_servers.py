@@ -189,7 +189,7 @@ async def test_users_of_two_issuers_share_neither_limits_nor_outcomes():
         async def issuer(self) -> str:
             return rpcfw.current_call().principal.claims["iss"]
 
-    login = Login(JwtTokens("s" * 32, algorithms=["HS256"], issuer=["a", "b"], audience=None))
+    login = Login(JwtTokens("s" * 32, algorithms=["HS256"], issuer=["a", "b"], audience=None, roles="roles"))
     async with raw.serving(
         Me(), middleware=[login, RateLimit(0.001, per_user=True), IdempotencyCache()]
     ) as site:
