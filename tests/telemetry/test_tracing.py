@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, ClassVar
 
+import pydantic
 import pytest
 from opentelemetry import baggage, context, trace
 from opentelemetry.sdk.resources import Resource
@@ -15,8 +16,9 @@ from opentelemetry.trace import StatusCode
 
 import rpcfw
 from rpcfw import Code, RpcError
+from rpcfw.generic import generic_stub
 from rpcfw.middleware import Hedge, Retry
-from rpcfw.telemetry import Tracing
+from rpcfw.telemetry import AccessLog, Tracing
 from rpcfw.testing._loop.virtual_clock import VirtualClock
 from tests.support.harness import Harness
 from tests.telemetry.conftest import Spans
@@ -348,3 +350,48 @@ async def test_a_subclass_sees_the_calls_of_a_client() -> None:
     ):
         await client.stub(Hop).go()
     assert set(Listed.paths) == {"shop.Hop/go"}
+
+
+class SignUp(pydantic.BaseModel):
+    password: str = pydantic.Field(min_length=12)
+
+
+@rpcfw.service
+class Accounts:
+    async def sign_up(self, form: SignUp) -> None: ...
+
+    @rpcfw.method(oneway=True)
+    async def sign_up_later(self, form: SignUp) -> None: ...
+
+    async def fail(self, code: str, message: str) -> None:
+        raise RpcError(Code[code], message)
+
+
+async def test_a_rejected_password_is_in_no_span_and_no_log(spans: Spans, caplog) -> None:
+    caplog.set_level("DEBUG", "rpcfw")
+    observers = [Tracing(spans.provider), AccessLog()]
+    async with (
+        rpcfw.serve(Accounts(), observers=observers) as server,
+        rpcfw.connect(server.endpoint, observers=observers) as client,
+    ):
+        accounts = await generic_stub(client, "Accounts")
+        await accounts.call("sign_up_later", form={"password": "hunter2"})
+        with pytest.raises(RpcError, match="INVALID_ARGUMENT"):
+            await accounts.call("sign_up", form={"password": "hunter2"})
+    assert "hunter2" not in "".join(span.to_json() for span in spans.ended())
+    assert "hunter2" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("code", "recorded"),
+    [("INVALID_ARGUMENT", "INVALID_ARGUMENT"), ("INTERNAL", "INTERNAL"), ("DATA_LOSS", "the message")],
+)
+async def test_a_span_has_no_message_that_can_quote_a_value(
+    harness: Harness, spans: Spans, code: str, recorded: str
+) -> None:
+    traced = Traced(harness, spans)
+    client = traced.connect(await traced.serve(Accounts()))
+    with pytest.raises(RpcError, match="the message"):
+        await client.stub(Accounts).fail(code, "the message")
+    await harness.settle()
+    assert {span.status.description for span in spans.ended()} - {None} == {recorded}
