@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import py_compile
 import sys
 from pathlib import Path
 
@@ -176,6 +177,10 @@ async def test_the_server_of_a_module_is_served(
             "middleware (line 13, in main())",
         ),
         ("def main():\n    rpcfw.serve(Mine(), lifespan=check)", "lifespan (line 12, in main())"),
+        (
+            "mine = Mine()\ndef main():\n    rpcfw.http.asgi(mine, middleware=[check])",
+            "middleware (line 13, in main())",
+        ),
         ("services = [Mine()]\nmiddleware = [check]", "middleware (the list 'middleware')"),
     ],
 )
@@ -204,6 +209,56 @@ async def test_a_class_is_not_served_silently_without_the_middleware_of_its_modu
 async def test_middleware_of_clients_keeps_no_class_from_being_served(tmp_path: Path, ending: str) -> None:
     (tmp_path / "guarded.py").write_text(GUARDED + ending)
     assert await served("guarded.py") == ["Mine"]
+
+
+@pytest.mark.parametrize(
+    ("statement", "called"),
+    [
+        ("protected(Mine())", "protected()"),
+        ("protected(service=Mine())", "protected()"),
+        ("protected([Mine()])", "protected()"),
+        ("common.serve(Mine())", "common.serve()"),
+        ("from common import serve; serve(Mine())", "serve()"),
+        ("rpcfw.http.asgi(Mine())", "rpcfw.http.asgi()"),
+        ("rpcfw.serve(Mine(), **options())", "rpcfw.serve(**...)"),
+    ],
+)
+async def test_a_class_that_other_code_may_protect_is_only_served_by_name(
+    tmp_path: Path, statement: str, called: str
+) -> None:
+    (tmp_path / "guarded.py").write_text(f"{GUARDED}def main():\n    {statement}")
+    with pytest.raises(CommandError) as caught:
+        load("guarded.py")
+    assert f"such as a Login, because line 12 passes Mine() to {called}. " in str(caught.value)
+    assert str(caught.value).endswith("use guarded.py:Mine")
+    assert await served("guarded.py:Mine") == ["Mine"]
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "def main():\n    rpcfw.serve(Mine(), listen='mem://mine')",
+        "def main():\n    from rpcfw import serve\n    serve(Mine())",
+        "import rpcfw as rpc\ndef main():\n    rpc.blocking.serve(Mine())",
+        "from rpcfw import blocking\ndef main():\n    blocking.serve(Mine())",
+        "async def main():\n    print(await Mine().one(), client.stub(Mine))",
+        "class Owner:\n    def keep(self):\n        self.kept.append(Mine())",
+        "from rpcfw.auth import Login",
+    ],
+)
+async def test_a_class_that_no_other_code_receives_is_served(tmp_path: Path, ending: str) -> None:
+    (tmp_path / "guarded.py").write_text(GUARDED + ending)
+    assert await served("guarded.py") == ["Mine"]
+
+
+async def test_a_module_without_source_is_only_served_by_name(tmp_path: Path) -> None:
+    source = tmp_path / "guarded.py"
+    source.write_text(GUARDED)
+    py_compile.compile(str(source), str(source.with_suffix(".pyc")))
+    source.unlink()
+    with pytest.raises(CommandError, match="because it has no source code"):
+        load("guarded")
+    assert await served("guarded:Mine") == ["Mine"]
 
 
 async def test_a_server_that_names_no_port_has_the_usual_one_where_its_module_is_served(
