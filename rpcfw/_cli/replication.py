@@ -12,6 +12,7 @@ from typing import Any
 import rpcfw
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, say
+from rpcfw._core.endpoint import configured_endpoint
 from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._core.text.text_input import TextError, text_of
 
@@ -41,7 +42,7 @@ class ReplicationOptions:
             raise CommandError(
                 "--data requires exactly one class that is decorated with @rpcfw.raft.replicated", Exit.USAGE
             )
-        address = rpcfw.Endpoint.parse(addresses[0] if addresses else DEFAULT_ENDPOINT).address
+        address = configured_endpoint(addresses[0] if addresses else DEFAULT_ENDPOINT).address
         peers = addresses_of(self.peers)
         if peers and address not in peers:
             raise CommandError(
@@ -100,6 +101,6 @@ def addresses_of(text: str) -> list[str]:
     """Parse comma-separated addresses, whose scheme defaults to tcp. Raises CommandError if one is invalid."""
     words = [word.strip() for word in text.split(",") if word.strip()]
     try:
-        return [rpcfw.Endpoint.parse(word if "://" in word else f"tcp://{word}").address for word in words]
+        return [configured_endpoint(word if "://" in word else f"tcp://{word}").address for word in words]
     except ValueError as error:
         raise CommandError(str(error), Exit.USAGE) from None

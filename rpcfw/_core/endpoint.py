@@ -11,13 +11,15 @@ import dataclasses
 import functools
 import ipaddress
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from types import MappingProxyType
 from urllib.parse import SplitResult, parse_qsl, quote, urlencode, urlsplit
 
 SCHEMES = ("tcp", "tls", "unix", "mem", "udp", "grpc", "grpcs")
-SECURE_SCHEMES = {"tcp": "tls", "grpc": "grpcs"}
-"""Maps each unencrypted scheme to its form with TLS."""
+SECURE_SCHEMES = {"tcp": "tls", "udp": "tls", "unix": "tls", "grpc": "grpcs"}
+"""Maps each unencrypted scheme to the one to use for TLS."""
+_ENCRYPTION_OPTIONS = ("cert", "ca", "verify_client")
+"""The options that show that an address was meant to use TLS. `key` and `hostname` can be ordinary labels."""
 NETWORK_SCHEMES = ("tcp", "tls", "udp", "grpc", "grpcs")
 """The schemes that have a host and a port."""
 LOCAL_URL = "mem://local"
@@ -118,6 +120,40 @@ class Endpoint:
     def __str__(self) -> str:
         query = dict(self.labels) if self.weight == 100 else {"weight": str(self.weight), **self.labels}
         return f"{self.address}?{urlencode(query)}" if query else self.address
+
+
+def configured_endpoint(url: str | Endpoint, secure_scheme: str = "") -> Endpoint:
+    """Parse an address from the user's own settings, as opposed to one from a peer or from stored data.
+
+    Args:
+        url: The address.
+        secure_scheme: The scheme to suggest for TLS, if it is not the usual one.
+
+    Raises:
+        ValueError: The URL is invalid, or has a TLS option but is not encrypted.
+    """
+    endpoint = Endpoint.parse(url)
+    if name := _ignored_tls_option(endpoint.scheme, endpoint.labels):
+        secure = secure_scheme or SECURE_SCHEMES[with_protocol(endpoint).scheme]
+        raise ValueError(
+            f"{endpoint.address} is not encrypted, but has the option {name}=; use {secure}://, or remove the option"
+        )
+    return endpoint
+
+
+def check_scheme_option(scheme: str, labels: Container[str]) -> None:
+    """Raise ValueError if a registry would give TLS options to servers whose `scheme=` is not encrypted."""
+    if name := _ignored_tls_option(scheme, labels):
+        raise ValueError(
+            f"{scheme}:// servers are not encrypted, but have the option {name}=; "
+            f"set scheme={SECURE_SCHEMES[scheme]}, or remove the option"
+        )
+
+
+def _ignored_tls_option(scheme: str, labels: Container[str]) -> str:
+    if scheme not in SECURE_SCHEMES:
+        return ""
+    return next((name for name in _ENCRYPTION_OPTIONS if name in labels), "")
 
 
 def with_protocol(endpoint: Endpoint) -> Endpoint:

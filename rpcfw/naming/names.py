@@ -16,7 +16,7 @@ from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._core.call import Middleware
 from rpcfw._core.checks.arguments import shown
 from rpcfw._core.checks.async_only import async_only
-from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint, configured_endpoint
 from rpcfw._core.interface import ServiceSpec, spec_of
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw._server.server import Server
@@ -97,13 +97,13 @@ class Binding:
                     f"an interface is required to bind {self._target}; pass it as the third argument, as in "
                     "`bind(url, endpoint, Orders)`"
                 )
-            return Registration(self._spec.name, Endpoint.parse(self._target), self._spec.version)
+            return Registration(self._spec.name, configured_endpoint(self._target), self._spec.version)
         server = self._target
         if not server.endpoints:
             raise ValueError(
                 f"{server!r} is not serving yet; call `bind` inside the server's `async with` block"
             )
-        endpoint = Endpoint.parse(self._advertise) if self._advertise is not None else server.endpoint
+        endpoint = configured_endpoint(self._advertise) if self._advertise is not None else server.endpoint
         spec = _select_service(server, self._spec)
         return Registration(spec.name, endpoint, spec.version, server.instance)
 

@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint, configured_endpoint
 from rpcfw._core.text.addresses import as_url
 from rpcfw.errors import CopiedError
 from rpcfw.registry.registration import Registration
@@ -123,7 +123,7 @@ def _endpoints(service: str, urls: object, parsed: Mapping[str, Endpoint]) -> di
     addresses: set[str] = set()
     for url in urls:
         try:
-            endpoint = parsed.get(str(url)) or Endpoint.parse(
+            endpoint = parsed.get(str(url)) or configured_endpoint(
                 as_url(url.strip()) if isinstance(url, str) else url
             )
         except ValueError as error:

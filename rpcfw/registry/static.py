@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
-from rpcfw._core.endpoint import Endpoint, with_protocol
+from rpcfw._core.endpoint import Endpoint, check_scheme_option, with_protocol
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.listing import ANY, Listing
 from rpcfw.registry.refusal import RefusedRegistration
@@ -68,6 +68,7 @@ class StaticRegistry:
                 )
         schemes = [option.removeprefix("scheme=") for option in options if option.startswith("scheme=")]
         scheme = schemes[-1] if schemes else "tcp"
+        check_scheme_option(scheme, [option.partition("=")[0] for option in options])
         kept = "&".join(option for option in options if not option.startswith("scheme="))
         urls = [f"{scheme}://{address.strip()}?{kept}" for address in addresses.split(",")]
         return cls([with_protocol(Endpoint.parse(each)) for each in urls])

@@ -341,5 +341,6 @@ def test_a_wrong_scheme_names_the_right_one(rpcfw, pool, theirs, folder):
     tls = write_certificate(trustme.CA(), folder, "127.0.0.1")
     with grpcio_server(pool, tls=tls) as secure:
         assert "library.Books" in rpcfw("list", secure, "--ca", str(tls.ca)).out
-    for scheme in "tcp:", "grpcs:":
-        assert "grpc:// " in rpcfw("list", theirs.replace("grpc:", scheme), "--ca", str(tls.ca)).err
+    assert "grpc:// " in rpcfw("list", theirs.replace("grpc:", "tcp:")).err
+    assert "grpc:// " in rpcfw("list", theirs.replace("grpc:", "grpcs:"), "--ca", str(tls.ca)).err
+    assert "not encrypted; use grpcs://, or remove --ca" in rpcfw("list", theirs, "--ca", str(tls.ca)).err

@@ -30,9 +30,9 @@ def test_a_name_in_memory_can_end_with_a_port():
 @pytest.mark.parametrize(
     ("url", "fix"),
     [
-        ("tcp://127.0.0.1:1?ca=ca.pem", "scheme tls"),
-        ("static://127.0.0.1:3,127.0.0.1:4?ca=ca.pem", "scheme tls"),
-        ("grpc://127.0.0.1:1?ca=ca.pem", "scheme grpcs"),
+        ("tcp://127.0.0.1:1?ca=ca.pem", "use tls://"),
+        ("static://127.0.0.1:3,127.0.0.1:4?ca=ca.pem", "set scheme=tls"),
+        ("grpc://127.0.0.1:1?ca=ca.pem", "use grpcs://"),
         ("tcp://127.0.0.1:1?compression=gzip", "compression=True"),
         ("grpc://127.0.0.1:1?compression=zstd", "compression=gzip"),
         ("tcp://127.0.0.1:1?keepalive_s=5", "a gRPC URL"),

@@ -13,7 +13,12 @@ from rpcfw.transport import TlsConfig
 def write_certificate(authority: trustme.CA, folder: Path, *names: str) -> TlsConfig:
     """Issue a certificate and write it to a directory with its key and root, replacing existing files."""
     issued = authority.issue_cert(*names, common_name=names[0])
-    config = TlsConfig(certificate=folder / "cert.pem", key=folder / "key.pem", ca=folder / "ca.pem")
+    config = TlsConfig(
+        certificate=folder / "cert.pem",
+        key=folder / "key.pem",
+        ca=folder / "ca.pem",
+        require_client_certificate=False,
+    )
     assert config.certificate
     assert config.key
     assert config.ca

@@ -434,11 +434,12 @@ def test_unrelated_labels_are_not_treated_as_options():
     assert TlsConfig.from_endpoint(endpoint).certificate == Path("a.pem")
 
 
-def test_a_server_with_roots_that_requires_no_client_certificate_warns(server, caplog):
-    FollowingContext(mutual(server), "server")
-    assert not caplog.records
-    FollowingContext(server, "server")
-    assert "client certificates are not requested; add verify_client=1" in caplog.text
+def test_a_server_with_roots_must_say_whether_it_requires_client_certificates(server):
+    undecided = TlsConfig(server.certificate, server.key, server.ca)
+    FollowingContext(undecided, "client")
+    FollowingContext(mutual(undecided), "server")
+    with pytest.raises(ValueError, match="require_client_certificate=True"):
+        FollowingContext(undecided, "server")
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Self
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._cli.serve.hints import LOOPBACK
-from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
+from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint, configured_endpoint
 from rpcfw._core.endpoint import without_password as shown
 from rpcfw._core.server_settings import ServerSettings
 
@@ -148,7 +148,7 @@ def probe_errors(listen: str) -> Iterator[None]:
 
 def _parsed(url: str) -> Endpoint:
     try:
-        return Endpoint.parse(url)
+        return configured_endpoint(url)
     except ValueError as error:
         raise CommandError(str(error), Exit.USAGE) from None
 

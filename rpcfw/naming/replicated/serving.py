@@ -11,7 +11,7 @@ import msgspec
 
 from rpcfw._client.client import Client
 from rpcfw._client.client import connect as connect_client
-from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint, configured_endpoint
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw._server.server import Limits, Server
 from rpcfw._server.server import serve as serve_services
@@ -88,7 +88,7 @@ def serve(  # noqa: PLR0913
         ```
     """
     endpoints = [Endpoint.parse(one) for one in ([listen] if isinstance(listen, str | Endpoint) else listen)]
-    members = {endpoint.address: endpoint for endpoint in map(Endpoint.parse, peers)}
+    members = {endpoint.address: endpoint for endpoint in map(configured_endpoint, peers)}
     check_lease(lease_s)
     own = own_address(endpoints, [*members], advertise)
     bounds = bounds or RegistryLimits()

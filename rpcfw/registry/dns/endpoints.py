@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 
-from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
+from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint, check_scheme_option
 from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.dns.lookup import DnsAnswer, Lookup, LookupFailed, SrvRecord
 
@@ -54,6 +54,7 @@ class DnsOptions:
             raise ValueError(
                 f"scheme={self.scheme!r} is not supported with DNS; use one of {', '.join(NETWORK_SCHEMES)}"
             )
+        check_scheme_option(self.scheme, self.labels)
         if self.family not in _FAMILIES:
             raise ValueError(f"family must be one of {', '.join(_FAMILIES)}, got {self.family!r}")
         if not 0 < self.min_ttl_s <= self.max_ttl_s:

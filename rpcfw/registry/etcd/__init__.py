@@ -78,6 +78,8 @@ class EtcdRegistry:
         for url in urls:
             if not url.startswith(("http://", "https://")):
                 raise ValueError(f"invalid etcd URL {url!r}; expected a URL such as http://127.0.0.1:2379")
+            if tls is not None and url.startswith("http://"):
+                raise ValueError(f"{without_password(url)} is not encrypted; use https://, or remove tls=")
         self.problem = ""
         self._prefix = prefix.strip("/") or "rpcfw"
         self._lease_s = lease_s

@@ -12,7 +12,7 @@ from types import MappingProxyType
 
 import msgspec
 
-from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
+from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint, check_scheme_option
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import TIMEOUT_S
 from rpcfw.registry.table import RegistrationTable
@@ -87,6 +87,7 @@ class KubernetesOptions:
             )
         if self.scheme not in NETWORK_SCHEMES:
             raise ValueError(f"scheme must be one of {', '.join(NETWORK_SCHEMES)}, got {self.scheme!r}")
+        check_scheme_option(self.scheme, self.labels)
         if self.family not in _FAMILIES:
             raise ValueError(f"family must be one of {', '.join(_FAMILIES)}, got {self.family!r}")
         # Ignore the sign here, so that -1 is rejected rather than treated as the name of a port.

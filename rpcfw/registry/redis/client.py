@@ -20,7 +20,7 @@ from redis.backoff import NoBackoff
 from redis.exceptions import RedisError
 
 from rpcfw.registry.remote import split_url
-from rpcfw.registry.store_connection import host_and_port
+from rpcfw.registry.store_connection import TLS_OPTIONS, host_and_port
 
 _HAS_VERIFY_FLAGS = hasattr(SSLConnection, "exclude_verify_flags")
 _SENTINEL_PORT = 26379
@@ -59,6 +59,9 @@ def open_clients(url: str, timeout_s: float) -> Clients:
     """
     parts = split_url(url)
     query = dict(parse_qsl(parts.query, keep_blank_values=True))
+    for name in query:
+        if parts.scheme != "rediss" and (name in TLS_OPTIONS or name.startswith("ssl_")):
+            raise ValueError(f"{name}= requires TLS; use the rediss:// scheme, or remove the option")
     options: dict[str, Any] = {
         # The caller enforces the timeout. redis-py uses asyncio.wait_for, which loses cancellations before Python 3.12.
         "socket_timeout": None,
