@@ -25,6 +25,7 @@ async def page_of(db: Store, page: m.Page, *conditions: Any) -> m.ArticleList:
 
 
 @service("conduit.Articles")
+@auth.requires()
 class Articles(Service):
     @http.get("/api/articles")
     @auth.public

@@ -20,6 +20,7 @@ async def hashed(password: str, stored: bytes = b"") -> bytes:
 
 
 @service("conduit.Users")
+@auth.requires()
 class Users(Service):
     def _with_token(self, row: UserRow) -> OneUser:
         key = jwt.Key.load(self.secret, "HS256") if hasattr(jwt, "Key") else self.secret  # new in PyJWT 2.16

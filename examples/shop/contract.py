@@ -80,6 +80,7 @@ class CardDeclined(rpcfw.ServiceError, code=Code.FAILED_PRECONDITION, http_statu
 
 
 @rpcfw.service("shop.Catalog", version="1.0")
+@requires()
 class Catalog(Protocol):
     """The product catalog."""
 
