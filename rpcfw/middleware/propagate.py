@@ -13,7 +13,6 @@ import msgspec
 
 from rpcfw._core.call import Call, Handler, background_metadata, serving, with_header_parts
 from rpcfw._core.checks.arguments import check_text
-from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.metadata import NO_METADATA, Metadata, pack_metadata, unpack_metadata
 from rpcfw._core.principal import ON_BEHALF_OF
 from rpcfw.errors import RpcError
@@ -61,7 +60,7 @@ class Propagate:
 
 
 def _check_name(name: str) -> None:
-    """Raise an error for a name that must not be propagated, and warn about a wildcard that has no effect."""
+    """Raise an error for a name that must not be propagated, or for a wildcard that has no effect."""
     check_text(name, "names", 'Propagate("user", "tenant")')
     if not name or name != name.lower():
         raise ValueError(
@@ -77,12 +76,12 @@ def _check_name(name: str) -> None:
             "use rpcfw.auth.OnBehalf() to forward the authenticated user"
         )
     if name == "*":
-        warn_once(
-            "Propagate('*') forwards nothing, because it would include credentials; "
+        raise ValueError(
+            "Propagate('*') is not allowed, because it would include credentials; "
             "list the names, or use a prefix such as 'x-app-*'"
         )
-    elif "*" in name.removesuffix("*"):
-        warn_once(f"Propagate({name!r}): '*' is only a wildcard at the end of a name, as in 'x-app-*'")
+    if "*" in name.removesuffix("*"):
+        raise ValueError(f"Propagate({name!r}): '*' is only a wildcard at the end of a name, as in 'x-app-*'")
 
 
 class _Selection:

@@ -11,7 +11,6 @@ import pytest
 import rpcfw
 import rpcfw.blocking
 from rpcfw import Call
-from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.metadata import pack_metadata
 from rpcfw.middleware import Propagate
 from tests.support.harness import QUIET
@@ -105,12 +104,9 @@ async def test_a_prefix_selects_its_names_except_reserved_ones() -> None:
 
 
 @pytest.mark.parametrize(("name", "words"), [("*", "would include credentials"), ("x-*-id", "at the end")])
-async def test_other_wildcards_forward_nothing_and_get_a_warning(name: str, words: str, caplog: Any) -> None:
-    warn_once.cache_clear()
-    incoming = {"authorization": "secret", "x-user-id": "7", "a-b": "c"}
-    assert await forwarded(Propagate(name, "a-*"), incoming) == {"a-b": "c"}
-    (message,) = caplog.messages
-    assert words in message
+def test_other_wildcards_are_rejected(name: str, words: str) -> None:
+    with pytest.raises(ValueError, match=words):
+        Propagate(name, "a-*")
 
 
 async def test_metadata_that_cannot_be_read_is_not_forwarded() -> None:
