@@ -9,7 +9,6 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, http
-from rpcfw._core.interface.dependencies import warn_once
 from rpcfw.grpc import Grpc
 from rpcfw.mcp import Mcp, tool
 from rpcfw.transport import default_transports
@@ -167,12 +166,11 @@ async def test_a_protocol_with_a_port_is_served_beside_the_application():
         assert (await direct.post(f"{internal.endpoints[0]}/Api/echo", json={"text": ""})).status_code == 200
 
 
-def test_restrictions_that_only_apply_to_another_address_cause_a_warning(caplog):
-    warn_once.cache_clear()
-    http.asgi(Api(), http=http.Http(), protocols=[http.Http("127.0.0.1:0", rest_only=True)])
-    assert "serves every method" not in caplog.text
-    http.asgi(Api(), protocols=[http.Http("127.0.0.1:0", rest_only=True)])
-    assert "the ASGI application serves every method" in caplog.text
+@pytest.mark.parametrize("restriction", [{"rest_only": True}, {"expose": []}])
+def test_restrictions_that_only_apply_to_another_address_are_an_error(restriction):
+    with pytest.raises(ValueError, match="the ASGI application would serve every method"):
+        http.asgi(Api(), protocols=[http.Http("127.0.0.1:0", **restriction)])
+    http.asgi(Api(), http=http.Http(), protocols=[http.Http("127.0.0.1:0", **restriction)])
 
 
 @pytest.mark.parametrize(
