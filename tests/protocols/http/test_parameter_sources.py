@@ -377,14 +377,41 @@ def test_the_error_for_a_marker_as_a_default_keeps_the_marker(marker):
         service_of(http.get("/x"), int, int, (marker(gt=0),))
 
 
-async def test_a_query_that_names_a_parameter_of_a_provider_is_reported_once(caplog):
+async def test_a_query_that_names_a_parameter_of_a_provider_is_rejected():
     def common(page: Annotated[Page, rpcfw.Depends(Page)], status: str = ""): ...
 
     service = service_of(http.get("/x"), int, None, (0, rpcfw.Depends(common)))
     async with serving(service) as site:
-        for query, count in (("a=1&other=1", 0), ("status=x", 1), ("status=y", 1), ("pageSize=1", 2)):
-            assert (await site.ask(f"GET /x?{query}")).status == 200
-            assert caplog.text.count("providers do not receive") == count
+        for query, status in (("a=1&other=1", 200), ("status=x", 400), ("pageSize=1", 400)):
+            assert (await site.ask(f"GET /x?{query}")).status == status
+
+
+async def test_a_provider_may_read_its_query_parameter_from_the_request(caplog):
+    used = []
+
+    async def ignoring(region: str = "eu"):
+        return region
+
+    async def reading(region: str = "eu"):
+        return http.current_request().query.get("region", [region])[0]
+
+    @rpcfw.service
+    class Customers:
+        @http.delete("/ignoring")
+        async def first(self, region: str = rpcfw.Depends(ignoring)) -> None:
+            used.append(region)
+
+        @http.delete("/reading")
+        async def second(self, region: str = rpcfw.Depends(reading)) -> None:
+            used.append(region)
+
+    async with serving(Customers()) as site:
+        # The later calls of a method take a faster path than the first.
+        for path in ["/ignoring?region=us", "/ignoring", "/ignoring?region=us", "/reading?region=us"]:
+            response = await site.ask(f"DELETE {path}")
+            assert (response.status == 400) == (path == "/ignoring?region=us")
+    assert used == ["eu", "us"]
+    assert "declare the parameter on the method" in caplog.text
 
 
 async def test_an_embedded_model_with_a_field_of_the_same_name_must_be_wrapped():

@@ -145,6 +145,20 @@ def serving(service, mode):
     return serve
 
 
+@every_mode
+async def test_a_query_that_names_a_parameter_of_a_provider_is_rejected_unless_it_sets_a_field(
+    service, serving
+):
+    async def paging(page_count: int = 1, pageCount: int = 1, region: str = "eu") -> None: ...
+
+    service.__class__ = rpcfw.guard(paging)(type("Guarded", (type(service),), {}))
+    async with serving() as web:
+        responses = [
+            await web.get(f"/v1/echo?{query}") for query in ("page_count=2", "pageCount=2", "region=us")
+        ]
+    assert [each.status_code for each in responses] == [200, 200, 400]
+
+
 def requests_for(field, value, mode, query=None):
     """Yield a request for each location and spelling of a field, and whether the field is nested in `next`."""
     attribute = {"from": "from_"}.get(field.name, field.name)

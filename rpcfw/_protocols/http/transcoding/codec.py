@@ -136,6 +136,10 @@ class RuleFields:
             values.extend(texts)
         yield from found.values()
 
+    def other_names(self, query: str) -> set[str]:
+        """Return the query parameters for which `query` finds no field."""
+        return {name for fields, name, _ in self.query(query) if not fields}
+
     def apply(self, message: Any, fields: list[Any], name: str, texts: list[str]) -> None:
         """Set a field from the query string. Raises MessageError if it contradicts the path or the body."""
         # If the path or the body has already set the field, parse into a scratch message, only to compare the values.
@@ -181,6 +185,9 @@ class CheckedCodec(OperationCodec):
         for item in document if isinstance(document, list) else [document]:
             self._check_spellings(item)
         return decoded
+
+    def _other_names(self, query: str) -> set[str]:
+        return self._binding.other_names(query) if self._binding else super()._other_names(query)
 
     def _check_spellings(self, request: Any) -> None:
         if self._proto is not None:
@@ -311,6 +318,9 @@ class ProtoCodec(OperationCodec):
             return () if self.stream else (self._to_request(message),)
         except MessageError as error:
             raise self.invalid_request(error, path_values, query, None) from None
+
+    def _other_names(self, query: str) -> set[str]:
+        return self.binding.other_names(query)
 
     def _parse_body(self, body: bytes) -> Any:
         if not self.operation.rule.body and body != b"{}":
