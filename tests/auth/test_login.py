@@ -339,13 +339,33 @@ async def test_a_server_without_delegates_rejects_calls_on_behalf_of_a_user():
             await rpcfw.with_options(ada, metadata=on_behalf_of(rpcfw.Principal("bob"))).get()
 
 
-def test_a_rule_that_applies_to_no_method_is_reported(caplog):
+def test_a_rule_that_applies_to_no_method_is_an_error():
     @rpcfw.service
     class Vault:
         @requires("admin")
         async def open(self) -> None: ...
 
     static_login(rules={Orders: public})
-    assert not caplog.messages
-    static_login(rules={Vault: public})
-    assert "@public has no effect, because all methods of" in caplog.text
+    static_login(rules={Vault: requires("admin")})
+    with pytest.raises(ValueError, match="@public would have no effect, because all methods of Vault"):
+        static_login(rules={Vault: public})
+
+
+def test_a_rule_that_the_implementation_outranks_is_an_error():
+    @rpcfw.service
+    class Vault:
+        async def open(self) -> None: ...
+
+        async def close(self) -> None: ...
+
+    @requires("user")
+    class Lenient(Vault): ...
+
+    class WithException(Vault):
+        @public
+        async def close(self) -> None: ...
+
+    login = static_login(rules={Vault: requires("admin")})
+    with pytest.raises(ValueError, match="would have no effect"):
+        rpcfw.serve(Lenient(), middleware=[login])
+    rpcfw.serve(WithException(), middleware=[login])
