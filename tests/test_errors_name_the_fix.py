@@ -122,22 +122,13 @@ def test_a_session_parameter_names_depends(session_class):
 
 @pytest.mark.parametrize("is_above", [False, True])
 @pytest.mark.parametrize("decorate", [rpcfw.idempotent, rpcfw.method(timeout_s=600)])
-def test_method_options_on_a_class_warn_once_and_do_nothing(decorate, is_above, caplog, request):
+def test_method_options_on_a_class_are_an_error(decorate, is_above):
     class Laser:
         async def tune(self) -> None: ...
 
-    Laser.__qualname__ = request.node.name
-    for each in [rpcfw.service, decorate] if is_above else [decorate, rpcfw.service]:
-        each(Laser)
-
-    @rpcfw.service
-    class Pulsed(Laser): ...
-
-    rpcfw.serve(Pulsed())
-    (message,) = caplog.messages
-    assert "no effect on a class" in message
-    tune = rpcfw.spec_of(Laser).methods["tune"]
-    assert (tune.timeout_s, tune.idempotent) == (None, False)
+    inner, outer = [rpcfw.service, decorate] if is_above else [decorate, rpcfw.service]
+    with pytest.raises(rpcfw.InterfaceError, match="no effect on a class; move the decorator"):
+        outer(inner(Laser))
 
 
 def test_a_class_does_not_warn_without_options_or_if_it_is_no_service(caplog):

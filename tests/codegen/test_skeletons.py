@@ -138,9 +138,7 @@ TABLE = {
 SKELETON_ONLY = {
     "later mixin": (DENIED, {"device": GUARD, "mixin": DENY}),
     "attribute named like a provider": ("declared", {**PROVIDER, "own": "_user = 3"}),
-    "helper named like a provider": ("declared", {**PROVIDER, "own": "def _user(self, key): ..."}),
     "helper named like a hook": ("initial", {**PROCESS, "own": "def load(self, path): ..."}),
-    "hook without its state": ("initial", PROCESS),
     "hook without a process": ("initial", {"members": PROCESS["members"]}),
     "abstract local method": (
         "initial",
@@ -319,7 +317,7 @@ def test_new_service_must_repeat_safeguards(project, safeguard):
     rpcfw.serve(Careful(), middleware=[login()])
 
 
-def test_new_service_reports_a_dropped_dependency(project, caplog):
+def test_new_service_rejects_a_dropped_dependency(project):
     program = build(project, "skeleton", parameter=", _: None = rpcfw.Depends(deny)")
 
     @rpcfw.service
@@ -327,8 +325,29 @@ def test_new_service_reports_a_dropped_dependency(project, caplog):
         async def use(self, n: int) -> str:
             return "used"
 
-    rpcfw.serve(Forgetful())
-    assert "Forgetful overrides Device.use without" in caplog.text
+    with pytest.raises(rpcfw.InterfaceError, match=r"Forgetful overrides Device\.use without"):
+        rpcfw.serve(Forgetful())
+
+
+@pytest.mark.parametrize(
+    ("parts", "fix"),
+    [
+        ({"own": "def _user(self, key): ..."}, "give it the same parameters, or rename it"),
+        ({"device": "@abc.abstractmethod\ndef _user(self): ..."}, "is abstract; implement it"),
+    ],
+)
+def test_a_provider_that_is_not_implemented_as_declared_is_an_error(project, parts, fix):
+    program = build(project, "skeleton", **PROVIDER | parts)
+    with pytest.raises(rpcfw.InterfaceError, match=fix):
+        rpcfw.serve(program.Red(), middleware=[login()])
+
+
+@pytest.mark.slow
+async def test_a_start_hook_of_the_interface_that_fails_stops_the_start(project):
+    program = build(project, "skeleton", **PROCESS)
+    with pytest.raises(RuntimeError, match="override it in Red"):
+        async with rpcfw.serve(program.Red(), middleware=[login()], limits=rpcfw.Limits(processes=1)):
+            pass
 
 
 def test_failing_property_runs_once(project):

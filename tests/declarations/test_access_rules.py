@@ -4,11 +4,13 @@ import asyncio
 import contextlib
 import functools
 from typing import Protocol
+from unittest import mock
 
 import pytest
 
 import rpcfw
-from rpcfw._core.interface import implemented_spec
+import rpcfw.raft
+from examples.ports import free_port
 from rpcfw.auth import Login, Principal, public, requires
 from rpcfw.testing.memory import in_memory
 
@@ -225,32 +227,168 @@ async def test_the_rule_of_a_class_does_not_replace_that_of_its_sibling(sibling)
     assert outcomes == [None, "PERMISSION_DENIED"]
 
 
-async def test_a_direct_call_of_a_remote_method_is_not_checked_but_a_provided_class_is(caplog):
+async def test_a_direct_call_of_a_served_method_is_not_checked_but_a_provided_class_is(caplog):
+    exposed = Exposed()
+
     @rpcfw.service
     class Front:
         async def read(self) -> str:
-            return await Exposed().read()
+            return await exposed.read()
 
         async def provided(self, session: object = rpcfw.Depends(lambda: Session())) -> None: ...  # noqa: PLW0108  # it hides the class
 
-    async with in_memory(Front(), middleware=[LOGIN]) as client:
+    async with in_memory(Front(), exposed, middleware=[LOGIN]) as client:
         assert await outcome(client.stub(Front), "read", "guest") == "secret"
         assert await outcome(client.stub(Front), "provided", "guest") == "UNKNOWN"
     assert "move it to its methods" in caplog.text
 
 
-def test_a_rule_that_is_skipped_or_outranked_is_reported(caplog):
-    @requires("clerk")
-    class Other(Exposed):
-        _cached = functools.cache(admin(lambda self: 1))
+@rpcfw.service
+class Pooled:
+    @admin
+    def total(self) -> int:
+        return 1
 
+    @rpcfw.in_process
+    def summary(self) -> int:
+        return self.total()
+
+
+@pytest.mark.slow
+async def test_a_direct_call_of_a_served_method_is_not_checked_in_a_pool_process():
+    async with in_memory(Pooled(), middleware=[LOGIN]) as client:
+        assert await outcome(client.stub(Pooled), "summary", "guest") == 1
+
+
+async def test_a_direct_call_of_a_replicated_method_is_not_checked(tmp_path):
+    @rpcfw.raft.replicated
+    @rpcfw.service
+    class Ledger:
+        @admin
+        async def total(self) -> int:
+            return 1
+
+        @rpcfw.raft.reads
+        async def read(self) -> int:
+            return await self.total()
+
+    address = f"tcp://127.0.0.1:{free_port()}"
+    server = rpcfw.raft.serve(Ledger, address, data=tmp_path, middleware=[LOGIN])
+    async with server, rpcfw.connect(address) as client:
+        outcomes = [await outcome(client.stub(Ledger), name, "guest") for name in ("read", "total")]
+    assert outcomes == [1, "PERMISSION_DENIED"]
+
+
+@pytest.mark.parametrize("name", ["read", "renamed"])
+async def test_the_rule_of_an_object_that_a_service_delegates_to_is_checked(name):
+    @rpcfw.service
+    class Api(Protocol):
+        async def read(self) -> str: ...
+
+    class Inner(Api):
+        @admin
+        async def read(self) -> str:
+            return "secret"
+
+    @rpcfw.service
+    class Outer(Api):
+        async def read(self) -> str:
+            return await Inner().read()
+
+        async def renamed(self) -> str:
+            return await Inner().read()
+
+    async with in_memory(Outer(), middleware=[LOGIN]) as client:
+        outcomes = [await outcome(client.stub(Outer), name, user) for user in ("admin", "guest")]
+    assert outcomes == ["secret", "PERMISSION_DENIED"]
+
+
+def traced(function):
+    return functools.wraps(function)(lambda *arguments: function(*arguments))  # noqa: PLW0108  # a wrapper
+
+
+@pytest.mark.parametrize(
+    ("decorator", "fix"),
+    [
+        (functools.cache, "outermost decorator"),
+        (traced, "outermost decorator"),
+        (functools.cached_property, "use @property above the rule"),
+    ],
+)
+def test_a_decorator_above_the_rule_of_a_helper_is_an_error(decorator, fix):
+    class Cached(Reports):
+        @decorator
+        @admin
+        def _load(self): ...
+
+    with pytest.raises(rpcfw.InterfaceError, match=rf"rule of Cached._load.*{fix}"):
+        rpcfw.serve(Cached(), middleware=[LOGIN])
+
+
+async def test_a_cache_below_the_rule_of_a_helper_serves_only_those_who_satisfy_it():
+    @rpcfw.service
+    class Payroll:
+        @traced  # `Login` checks a remote method, so the order does not matter here
+        @requires()
+        def read(self) -> str:
+            return self._secret
+
+        @property
+        @admin
+        @functools.cache  # noqa: B019  # the test's object is short-lived
+        def _secret(self):
+            return "secret"
+
+    async with in_memory(Payroll(), middleware=[LOGIN]) as client:
+        outcomes = [await outcome(client.stub(Payroll), "read", user) for user in ("admin", "guest")]
+    assert outcomes == ["secret", "PERMISSION_DENIED"]
+
+
+def test_an_override_of_a_helper_must_have_a_rule_unless_it_is_a_mock():
     class Overriding(Reports):
         async def _over(self, item): ...
 
-    rpcfw.serve(Other(), middleware=[LOGIN])
-    implemented_spec(rpcfw.spec_of(Reports), Overriding())
-    for text in ("rule of Other._cached", "rule of Overriding._over", "not its class's @requires('clerk')"):
-        assert text in caplog.text
+    with pytest.raises(rpcfw.InterfaceError, match=r"Overriding._over overrides .* or add @public"):
+        rpcfw.serve(Overriding(), middleware=[LOGIN])
+    for override in (admin(lambda self, item: None), public(lambda self, item: None), mock.AsyncMock()):
+        rpcfw.serve(type("Fixed", (Reports,), {"_over": override})(), middleware=[LOGIN])
+
+
+@rpcfw.service
+class Vault(Protocol):
+    @requires("clerk", "admin")
+    async def open(self) -> None: ...
+
+
+def test_the_rule_of_a_class_that_the_interface_outranks_is_an_error():
+    @admin
+    class Strict(Vault):
+        async def open(self) -> None: ...
+
+    class Derived(Strict): ...
+
+    for cls in (Strict, Derived):
+        with pytest.raises(rpcfw.InterfaceError, match=r"not its class's @requires\('admin'\); put"):
+            rpcfw.serve(cls(), middleware=[LOGIN])
+
+    @admin
+    class Fixed(Vault):
+        @requires("clerk", "admin")
+        @admin
+        async def open(self) -> None: ...
+
+    rpcfw.serve(Fixed(), middleware=[LOGIN])
+
+
+@pytest.mark.parametrize("rule", [requires(), requires("admin", "clerk", "guest")], ids=repr)
+async def test_the_rule_of_a_class_may_be_weaker_than_that_of_the_interface(rule):
+    @rule
+    class Lenient(Vault):
+        async def open(self) -> None:
+            return None
+
+    async with in_memory(Lenient(), middleware=[LOGIN]) as client:
+        assert await outcome(client.stub(Vault), "open", "guest") == "PERMISSION_DENIED"
 
 
 def test_two_services_keep_their_own_rules_unless_a_policy_replaces_them():
@@ -278,41 +416,65 @@ def remembered():
     return "secret"
 
 
-async def test_a_rule_that_is_skipped_outside_the_service_class_is_reported(caplog):
+class CachedRepository:
+    @functools.cache  # noqa: B019  # it is never filled
+    @admin
+    def read(self):
+        return "secret"
+
+
+async def test_a_rule_that_could_be_skipped_outside_the_service_class_fails_the_call(caplog):
     class Sql(Repository):
         async def read(self): ...
 
     @rpcfw.service
     class Front:
-        async def read(self, repository: object = rpcfw.Depends(Sql)) -> str:
+        async def provided(self, repository: object = rpcfw.Depends(Sql)) -> None: ...
+
+        async def function(self) -> str:
             return remembered()
 
+        async def other_object(self) -> str:
+            return CachedRepository().read()
+
     async with in_memory(Front(), middleware=[LOGIN]) as client:
-        assert await outcome(client.stub(Front), "read", "admin") == "secret"
-    admin(functools.wraps(len)(functools.partial(len)))
-    for text in ("rule of Sql.read", "rule of remembered", "below the partial decorator"):
+        for name in rpcfw.spec_of(Front).methods:
+            assert await outcome(client.stub(Front), name, "admin") == "UNKNOWN"
+    for text in ("Sql.read overrides", "rule of remembered", "rule of CachedRepository.read"):
         assert text in caplog.text
 
 
-async def test_a_rule_holds_in_background_work_and_is_reported_on_a_delegate(caplog):
+def test_a_cache_above_a_rule_cannot_be_filled_outside_a_call():
+    with pytest.raises(rpcfw.InterfaceError, match="rule of remembered"):
+        remembered()
+
+
+def test_a_cache_above_the_rule_of_a_provider_is_an_error():
+    @rpcfw.service
+    class Front:
+        async def read(self, value: str = rpcfw.Depends(remembered)) -> None: ...
+
+    with pytest.raises(rpcfw.InterfaceError, match="rule of remembered"):
+        rpcfw.serve(Front(), middleware=[LOGIN])
+
+
+def test_a_rule_on_a_wrapper_object_is_an_error():
+    with pytest.raises(rpcfw.InterfaceError, match="below the partial decorator"):
+        admin(functools.wraps(len)(functools.partial(len)))
+
+
+async def test_a_rule_holds_in_background_work():
     ran = []
 
     @rpcfw.service
-    class Inner:
-        @admin
+    class Jobs:
         async def run(self) -> None:
             rpcfw.after_reply(admin(lambda: ran.append(1)))
 
-    @rpcfw.service
-    class Outer:
-        async def run(self) -> None:
-            await Inner().run()
-
-    async with in_memory(Outer(), middleware=[LOGIN]) as client:
+    async with in_memory(Jobs(), middleware=[LOGIN]) as client:
         for user in ("guest", "admin"):
-            await outcome(client.stub(Outer), "run", user)
+            await outcome(client.stub(Jobs), "run", user)
     assert ran == [1]
-    assert "Inner.run only applies to remote calls" in caplog.text
 
 
 async def test_detached_work_keeps_its_caller_and_a_server_that_it_starts_does_not():

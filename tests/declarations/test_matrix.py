@@ -112,7 +112,7 @@ def needs(decorator, fix):
 
 def local(decorator, **options):
     method = Method(decorator, **options)
-    return Row(method, gives("UNIMPLEMENTED"), errors=HIDDEN - BASE, warnings=BASE, fix="remove|repeat")
+    return Row(method, gives("UNIMPLEMENTED"), errors=HIDDEN, fix="remove|repeat")
 
 
 def offloaded(decorator, condition, warnings=()):

@@ -8,7 +8,6 @@ import pytest
 
 import rpcfw
 from rpcfw.auth import Login, Principal, public, requires
-from rpcfw.testing.memory import in_memory
 
 LOGIN = Login(lambda call: Principal("ada"))
 
@@ -43,6 +42,11 @@ class RepeatedException(Api):
     async def run(self) -> int: ...
 
 
+@requires()
+class DefaultRule(Api):
+    async def run(self) -> int: ...
+
+
 class OwnErrors(Api):
     @rpcfw.method(raises=[Gone])
     async def run(self) -> int: ...
@@ -70,6 +74,7 @@ class NarrowerResult(Api):
         OwnRoute,
         StricterRule,
         RepeatedException,
+        DefaultRule,
         OwnErrors,
         RepeatedProvider,
         OwnProvider,
@@ -82,16 +87,16 @@ def test_a_correct_implementation_causes_no_warning(service, caplog):
     assert not caplog.text
 
 
-def test_a_public_method_of_a_protected_class_is_reported_until_it_repeats_the_marker(caplog):
+def test_a_public_method_of_a_protected_class_is_an_error_until_it_repeats_the_marker():
     @requires("admin")
     class Service(Api):
         async def run(self) -> int: ...
 
-    rpcfw.serve(Service(), middleware=[LOGIN])
-    assert "not its class's @requires('admin')" in caplog.text
+    with pytest.raises(rpcfw.InterfaceError, match="not its class's @requires"):
+        rpcfw.serve(Service(), middleware=[LOGIN])
 
 
-async def test_an_unnamed_dependency_that_an_override_replaces_is_reported(caplog):
+def test_an_unnamed_dependency_that_an_override_replaces_is_an_error():
     @rpcfw.service
     class Files:
         async def delete(self, _: None = rpcfw.Depends(lambda: 1)) -> None: ...
@@ -99,5 +104,27 @@ async def test_an_unnamed_dependency_that_an_override_replaces_is_reported(caplo
     class Audited(Files):
         async def delete(self, _: None = rpcfw.Depends(lambda: 2)) -> None: ...
 
-    async with in_memory(Audited()):
-        assert "so that does not run" in caplog.text
+    with pytest.raises(rpcfw.InterfaceError, match=r"would not run; repeat the parameter '_'$"):
+        rpcfw.serve(Audited())
+
+
+def test_an_override_of_a_local_method_says_whether_it_is_remote(caplog):
+    class Base:
+        async def name(self) -> None: ...
+
+        @rpcfw.local
+        async def reset(self) -> None: ...
+
+    def methods_with(decorator):
+        @rpcfw.service
+        class Device(Base):
+            @decorator
+            async def reset(self) -> None: ...
+
+        return [*rpcfw.serve(Device()).specs[0].methods]
+
+    with pytest.raises(rpcfw.InterfaceError, match=r"repeat the decorator there, or add @rpcfw.method\(\)"):
+        methods_with(lambda function: function)
+    assert methods_with(rpcfw.local) == ["name"]
+    assert methods_with(rpcfw.method()) == ["name", "reset"]
+    assert not caplog.text

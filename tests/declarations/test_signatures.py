@@ -2,10 +2,11 @@
 
 import datetime
 import enum
+import functools
 import itertools
 import uuid
 from collections.abc import AsyncIterator, Sequence
-from typing import Annotated, Any, Literal, Protocol
+from typing import Annotated, Any, Literal, Protocol, SupportsInt
 
 import fastapi
 import pydantic
@@ -95,9 +96,24 @@ def test_a_stricter_type_of_text_is_enforced(own, valid):
         uuid.UUID,
     ],
 )
-def test_a_type_that_would_change_the_value_is_reported(own, caplog):
-    assert served_type(str, own) is str
-    assert "declare that type on the interface" in caplog.text
+def test_a_type_that_would_change_the_value_is_an_error(own):
+    with pytest.raises(rpcfw.InterfaceError, match="declare that type on the interface"):
+        served_type(str, own)
+
+
+class HasReal(Protocol):
+    real: int
+
+
+@pytest.mark.parametrize("own", [int, float, object, Any, int | str, int | None, SupportsInt, HasReal])
+def test_an_implementation_may_accept_more_than_its_interface(own):
+    assert served_type(int, own) is int
+
+
+@pytest.mark.parametrize("note", [fastapi.File(), Field(alias="file")])
+def test_a_stream_cannot_be_marked_as_a_field_of_a_form(note):
+    with pytest.raises(rpcfw.InterfaceError, match="pass form=True to its route"):
+        service_for(Annotated[AsyncIterator[bytes], note], object)
 
 
 def test_the_items_of_a_stream_can_have_constraints_but_the_stream_cannot():
@@ -140,26 +156,109 @@ def with_provider(provider):
     return Tickets()
 
 
-def test_a_provider_that_expects_a_part_of_the_request_is_reported(caplog):
+def test_a_provider_that_expects_a_part_of_the_request_is_an_error():
     def read_tenant(tenant: Annotated[str, fastapi.Header()] = ""): ...
 
-    rpcfw.serve(with_provider(lambda number=0: None))
-    assert "default for 'number'" in caplog.text
     with pytest.raises(rpcfw.InterfaceError, match=r"Header\(\) would never receive a value"):
         rpcfw.serve(with_provider(read_tenant))
 
 
-def test_an_override_that_drops_a_dependency_or_changes_a_default_is_reported(caplog):
+def test_the_default_of_a_provider_cannot_have_the_name_of_an_argument():
+    def find(number=0): ...
+
+    with pytest.raises(rpcfw.InterfaceError, match=r"default for 'number'.*remove the default"):
+        rpcfw.serve(with_provider(find))
+    for fixed in (lambda number: None, lambda other=0: None, functools.partial(find, number=0)):
+        rpcfw.serve(with_provider(fixed))
+
+
+async def test_the_default_of_a_provider_may_have_the_name_of_a_dependency():
     @rpcfw.service
-    class Files:
-        async def delete(self, dry_run: bool = False, guard: None = rpcfw.Depends(print)) -> None: ...
+    class Search:
+        async def find(self, limit: int = rpcfw.Depends(lambda limit=10: limit), text: str = "") -> int:
+            return limit
+
+    async with in_memory(Search()) as client:
+        assert await client.stub(Search).find() == 10
+
+
+def test_a_default_cannot_replace_the_dependency_in_an_annotation():
+    @rpcfw.service
+    class Api(Protocol):
+        async def run(self) -> None: ...
+
+    class Service(Api):
+        async def run(self, user: Annotated[None, rpcfw.Depends(FIRST)] = rpcfw.Depends(SECOND)) -> None: ...
+
+    class Repeated(Api):
+        async def run(self, user: Annotated[None, rpcfw.Depends(FIRST)] = rpcfw.Depends(FIRST)) -> None: ...
+
+    with pytest.raises(rpcfw.InterfaceError, match="use a second parameter"):
+        rpcfw.serve(Service())
+    rpcfw.serve(Repeated())
+
+
+def test_a_batch_cannot_have_a_dependency():
+    async def as_default(self, items, user=rpcfw.Depends(FIRST)): ...
+
+    async def as_text(self, items, user: "Annotated[None, rpcfw.Depends(FIRST)]" = None): ...
+
+    for method in (as_default, as_text):
+        with pytest.raises(rpcfw.InterfaceError, match="move the Depends parameter to the remote method"):
+            rpcfw.batched(max_size=1, max_wait_s=0, copy=False)(method)
+
+
+@rpcfw.service
+class Files:
+    async def delete(self, dry_run: bool = False, guard: None = rpcfw.Depends(print)) -> None: ...
+
+
+def test_an_override_must_repeat_or_replace_a_dependency():
+    class Forgetful(Files):
+        async def delete(self, dry_run: bool = False) -> None: ...
 
     class Fake(Files):
-        async def delete(self, dry_run: bool = True) -> None: ...
+        async def delete(self, dry_run: bool = False, guard: None = rpcfw.Depends(lambda: None)) -> None: ...
 
+    with pytest.raises(rpcfw.InterfaceError, match=r"without Depends\(print\).*with another provider"):
+        rpcfw.serve(Forgetful())
     rpcfw.serve(Fake())
-    assert "without Depends(print)" in caplog.text
-    assert "the default True has no effect" in caplog.text
+
+
+def test_an_override_cannot_change_a_default():
+    class Careful(Files):
+        async def delete(self, dry_run: bool = True, guard: None = rpcfw.Depends(print)) -> None: ...
+
+    class Fixed(Files):
+        async def delete(self, dry_run: bool, guard: None = rpcfw.Depends(print)) -> None: ...
+
+    with pytest.raises(rpcfw.InterfaceError, match="default False instead of True"):
+        rpcfw.serve(Careful())
+    rpcfw.serve(Fixed())
+
+
+def test_an_override_must_repeat_or_replace_a_constraint(caplog):
+    def served_override(own):
+        class Override(type(service_for(int, pydantic.PositiveInt))):
+            async def run(self, value: own) -> None: ...
+
+        return rpcfw.serve(Override()).specs[0].methods["run"].parameters[0].type
+
+    with pytest.raises(rpcfw.InterfaceError, match="would drop the constraints"):
+        served_override(int)
+    assert not accepts(served_override(pydantic.PositiveInt), 0)
+    assert not accepts(served_override(Any), 0)
+    assert not caplog.text
+    assert accepts(served_override(pydantic.NonNegativeInt), 0)
+    assert "replaces the constraints" in caplog.text
+
+
+def test_a_constraint_on_a_parameter_that_the_interface_lacks_is_an_error():
+    class Service(type(service_for(int, int))):
+        async def run(self, value: int, *, other: pydantic.PositiveInt) -> None: ...
+
+    with pytest.raises(rpcfw.InterfaceError, match="'other' would not be validated"):
+        rpcfw.serve(Service())
 
 
 @pytest.mark.parametrize("note", [Field, Meta])
@@ -244,28 +343,42 @@ class Count:
 FIRST, SECOND = Count(), Count()
 
 
-async def test_two_named_providers_both_run_and_the_result_keeps_its_format(caplog):
+async def test_two_named_providers_both_run(caplog):
     @rpcfw.service
     class Api(Protocol):
         async def run(self, guard: None = rpcfw.Depends(FIRST)) -> int: ...
 
     class Service(Api):
-        async def run(
-            self, guard: None = rpcfw.Depends(SECOND)
-        ) -> Annotated[int, pydantic.PlainSerializer(hex)]:
+        async def run(self, guard: None = rpcfw.Depends(SECOND)) -> int:
             return FIRST.calls + SECOND.calls
 
     async with in_memory(Service()) as client:
         assert await client.stub(Api).run() == 2
     assert "share one provider" in caplog.text
-    assert "the metadata of the result has no effect" in caplog.text
+
+
+@pytest.mark.parametrize("note", [pydantic.PlainSerializer(str.upper), pydantic.AfterValidator(str.upper)])
+def test_a_serializer_or_validator_of_a_result_must_be_on_the_interface(note):
+    def serve(declared):
+        @rpcfw.service
+        class Api(Protocol):
+            async def run(self) -> declared: ...
+
+        class Service(Api):
+            async def run(self) -> Annotated[str, note]: ...
+
+        rpcfw.serve(Service())
+
+    with pytest.raises(rpcfw.InterfaceError, match="result would not run; declare it on the interface"):
+        serve(str)
+    serve(Annotated[str, note])
 
 
 @pytest.mark.parametrize(
     ("declared", "own", "valid"),
     [
         (int | None, Annotated[int, Meta(gt=0)], None),
-        (int | str, pydantic.PositiveInt, "text"),
+        (int | str, pydantic.PositiveInt | str, "text"),
         (int | float, pydantic.PositiveFloat, 1),
         (int | Literal["all"], Annotated[int, Meta(gt=0)] | Literal["all"], "all"),
         (Any, Annotated[int, Meta(gt=0)], 1),
@@ -276,14 +389,14 @@ def test_a_constraint_applies_to_the_values_of_its_own_type(declared, own, valid
     assert [accepts(served_type(declared, own), value) for value in (valid, 0)] == [True, False]
 
 
-def test_a_dependency_that_a_decorator_hides_is_reported(caplog):
+def test_a_dependency_that_a_decorator_hides_is_an_error():
     def get_owner(user: str = rpcfw.Depends(input)): ...
 
-    rpcfw.serve(with_provider(lambda *arguments: get_owner(*arguments)))  # noqa: PLW0108  # it hides the signature
-    assert "get_owner never runs" in caplog.text
+    with pytest.raises(rpcfw.InterfaceError, match="get_owner would never run"):
+        rpcfw.serve(with_provider(lambda *arguments: get_owner(*arguments)))  # noqa: PLW0108  # it hides the signature
 
 
-async def test_a_fake_keeps_its_own_value_for_a_dependency_of_the_interface(caplog):
+async def test_a_fake_needs_its_own_provider_to_replace_the_value_of_a_dependency():
     @rpcfw.service
     class Api(Protocol):
         async def run(self, database: str = rpcfw.Depends(lambda: "production")) -> str: ...
@@ -292,9 +405,14 @@ async def test_a_fake_keeps_its_own_value_for_a_dependency_of_the_interface(capl
         async def run(self, database: str = "test") -> str:
             return database
 
-    async with in_memory(Fake()) as client:
+    class Fixed(Api):
+        async def run(self, database: str = rpcfw.Depends(lambda: "test")) -> str:
+            return database
+
+    with pytest.raises(rpcfw.InterfaceError, match="would not receive the dependency 'database'"):
+        rpcfw.serve(Fake())
+    async with in_memory(Fixed()) as client:
         assert await client.stub(Api).run() == "test"
-    assert "does not receive the dependency 'database'" in caplog.text
 
 
 def test_a_literal_does_not_change_the_class_of_an_enum():
@@ -311,9 +429,9 @@ def test_a_literal_does_not_change_the_class_of_an_enum():
         (list[int], tuple[pydantic.PositiveInt, int]),
     ],
 )
-def test_values_that_a_constraint_cannot_reach_are_reported(declared, own, caplog):
-    served_type(declared, own)
-    assert "is not validated as" in caplog.text
+def test_values_that_a_constraint_cannot_reach_are_an_error(declared, own):
+    with pytest.raises(rpcfw.InterfaceError, match="would not be validated as"):
+        served_type(declared, own)
 
 
 def test_functions_from_one_factory_are_alike_only_if_their_values_will_stay_equal():

@@ -17,7 +17,6 @@ from typing import Any, TypeVar, overload
 from rpcfw._core.checks.capabilities import Flag
 from rpcfw._core.hints import Namespace, class_bindings, is_protocol, namespace_of
 from rpcfw._core.interface.decorated import function_of
-from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.fingerprint import Fingerprints
 from rpcfw._core.interface.markers import (
@@ -138,7 +137,7 @@ def method(  # noqa: PLR0913  # one parameter per option
 
     def attach_options(function: F) -> F:
         attach(function, options)
-        _report_options_on_service(function)
+        _check_options_on_service(function)
         return function
 
     return attach_options if function is None else attach_options(function)
@@ -147,7 +146,7 @@ def method(  # noqa: PLR0913  # one parameter per option
 def idempotent(function: F) -> F:
     """Mark a method as safe to retry. This is short for ``@rpcfw.method(idempotent=True)``."""
     attach(function, MethodOptions(idempotent=True))
-    _report_options_on_service(function)
+    _check_options_on_service(function)
     return function
 
 
@@ -283,17 +282,17 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
     spec_without_schema = ServiceSpec(name, version, methods, cls, doc)
     document = service_document(spec_without_schema, schemas, definitions)
     setattr(cls, SERVICE_ATTRIBUTE, dataclasses.replace(spec_without_schema, schema=document))
-    _report_options_on_service(cls)
+    _check_options_on_service(cls)
     return cls
 
 
-def _report_options_on_service(decorated: object) -> None:
-    """Warn if a service class or one of its bases has method options, which its methods do not inherit."""
+def _check_options_on_service(decorated: object) -> None:
+    """Raise InterfaceError if a service class or a base has method options, which its methods do not inherit."""
     # Another class may have options for its instances, if they wrap methods.
     if not isinstance(decorated, type) or not is_service(decorated):
         return
     for cls in filter(has_own_options, decorated.__mro__):
-        warn_once(
+        raise InterfaceError(
             f"{cls.__qualname__}: @rpcfw.method(...) and @rpcfw.idempotent have no effect on a class; "
             "move the decorator to each method that needs it"
         )

@@ -23,7 +23,7 @@ from rpcfw._core.hints import (
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.constraints import constraints_in
 from rpcfw._core.interface.decorated import blocking_of, is_async
-from rpcfw._core.interface.dependencies import declare_dependencies, warn_once
+from rpcfw._core.interface.dependencies import declare_dependencies
 from rpcfw._core.interface.markers import Marker
 from rpcfw._core.interface.options import MethodOptions
 from rpcfw._core.interface.refusals import label
@@ -230,14 +230,17 @@ def item_type(where: str, stream: Any) -> Any:
 
 
 def _check_stream_metadata(where: str, stream: Any) -> None:
-    """Reject or warn about `Annotated` metadata that has no effect on a stream parameter."""
+    """Reject `Annotated` metadata that has no effect on a stream parameter."""
     notes = metadata_of(stream)
     if constraints_in(notes) or any(hasattr(note, "__get_pydantic_core_schema__") for note in notes):
         raise InterfaceError(
             f"{where}: a stream cannot have constraints; put them on its items, as in AsyncIterator[Annotated[...]]"
         )
     if any(getattr(note, "alias", None) or type(note).__name__ in ("File", "Form") for note in notes):
-        warn_once(f"{where}: a stream ignores aliases and File(); rename it, and pass form=True to its route")
+        raise InterfaceError(
+            f"{where}: a stream cannot have an alias, File() or Form(); remove that, give the parameter the name of "
+            "the form's field, and pass form=True to its route"
+        )
 
 
 def _check_function(declared: Declaration, streams_out: bool, streams_in: list[str]) -> None:

@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import is_async, local, offload_of, specs_of
-from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.interface.implementation.lineage import hooks_of, lineage_of, member_of
 from rpcfw.errors import InterfaceError
 
@@ -70,7 +69,9 @@ def run_start_hook(service: object, name: str) -> None:
         # A skeleton does not extend its interface, so a hook from there may lack its attributes, or `super()`.
         if member_of(cls.__mro__, name):
             raise
-        warn_once(f"the interface's start hook {name} failed with {error!r}; override it in {cls.__name__}")
+        raise InterfaceError(
+            f"the interface's start hook {name} failed with {error!r}; override it in {cls.__name__}"
+        ) from error
 
 
 def check_start_hooks(service: object) -> None:

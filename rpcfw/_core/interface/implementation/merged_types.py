@@ -28,6 +28,7 @@ from rpcfw._core.hints import (
     UnresolvedAnnotation,
     aliased,
     is_alias,
+    is_protocol,
     parts_of,
     rebuilt,
     without_annotations,
@@ -331,11 +332,12 @@ def _is_stricter(implemented: Any, declared: Any) -> bool:
     ):
         return False
     # If the interface declares `str` and the implementation expects `Path`, the method still receives a `str`. An
-    # unrelated class therefore counts as stricter, so that it is reported. Abstract classes are exempt: a `list`
-    # satisfies `Sized`, for example, without inheriting from it.
+    # unrelated class therefore counts as stricter, so that it is reported. Abstract classes and protocols are
+    # exempt: a `list` satisfies `Sized`, for example, without inheriting from it.
     is_unrelated_class = (
         isinstance(implemented, type)
         and not inspect.isabstract(implemented)
+        and not is_protocol(implemented)
         and not _can_apply_to(implemented, declared)
     )
     return is_unrelated_class or _may_validate(implemented)
