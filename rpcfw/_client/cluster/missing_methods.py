@@ -1,27 +1,46 @@
-"""Tracks which nodes lack a method, so that its calls go to other nodes during a rolling upgrade.
+"""Tracks which nodes lack a method or a parameter, so that calls that need it go elsewhere during an upgrade.
 
-A native connection rejects such a call before sending it, based on the handshake. A gRPC server sends an error.
+A native connection rejects such a call before sending it, based on the handshake or the schema. A gRPC server
+sends an error.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from typing import Final
+
 from rpcfw._client.cluster.node import Node
 from rpcfw._core.call import Call
+from rpcfw._core.failures.details import UNKNOWN_ARGUMENT
+from rpcfw._core.interface.versions.outline import set_arguments
 from rpcfw.errors import Origin, RpcError
 from rpcfw.middleware.repeated_streams import RepeatableSource
 
+_METHOD: Final = ""
+"""Stands for the whole method among the names of its parameters."""
 
-class MissingMethods(dict[str, set[str]]):
-    """The addresses of the nodes that have rejected each method, by method path."""
 
-    def add(self, path: str, address: str) -> None:
-        """Record that a node has rejected a method."""
-        self.setdefault(path, set()).add(address)
+class MissingMethods(dict[str, dict[str, set[str]]]):
+    """The parameters that each node lacks, by method path and address."""
+
+    def add(self, call: Call, address: str, error: RpcError) -> None:
+        """Record that a node has rejected a call, because it lacks the method or one of its parameters."""
+        name = str(error.details.get(UNKNOWN_ARGUMENT, _METHOD))
+        self.setdefault(call.method.path, {}).setdefault(address, set()).add(name)
+
+    def unable_to_run(self, call: Call) -> Collection[str]:
+        """Return the addresses of the nodes that lack a call's method, or a parameter that it sets."""
+        by_address = self.get(call.method.path)
+        if by_address is None:
+            return ()
+        missing = set[str]().union(*by_address.values())
+        needed = {_METHOD, *set_arguments(call.method, call.arguments, missing)}
+        return {address for address, names in by_address.items() if names & needed}
 
     def forget(self, address: str) -> None:
         """Discard a node's entries after its connection has ended, because the next server may have other methods."""
         for path, addresses in list(self.items()):
-            addresses.discard(address)
+            addresses.pop(address, None)
             if not addresses:
                 del self[path]
 
@@ -39,7 +58,7 @@ class Reroute:
         self._call = call
         self._source = source
         # A node that is known to lack the method is only selected if there is no other, so resending would not help.
-        self._may_resend = node.address not in missing.get(call.method.path, ())
+        self._may_resend = node.address not in missing.unable_to_run(call)
 
     def wait_s(self, error: RpcError) -> float | None:
         """Record a missing method. Return 0 if the call should be resent, and None otherwise."""
@@ -53,11 +72,17 @@ class Reroute:
         # call's local check runs before the stream is read, so a later local error says nothing about this node.
         if was_stream_read and error.origin is not Origin.REMOTE:
             return None
-        self._missing.add(call.method.path, self._node.address)
+        self._missing.add(call, self._node.address, error)
+        # A faulty server can name a parameter that the call does not set, and would then be selected again forever.
+        if self._node.address not in self._missing.unable_to_run(call):
+            return None
         if was_stream_read or (call.route is not None and call.route.pinned is not None):
             return None
         if call.route is not None:
-            call.route.note(self._node.now(), "cluster", f"{self._node.address} lacks {call.method.path}")
+            lacked = call.method.path
+            if UNKNOWN_ARGUMENT in error.details:
+                lacked = f"the parameter {error.details[UNKNOWN_ARGUMENT]!r} of {lacked}"
+            call.route.note(self._node.now(), "cluster", f"{self._node.address} lacks {lacked}")
         return 0.0
 
     def next_call(self) -> Call:

@@ -1,6 +1,6 @@
 """Builds the schema for schema files and reflection: the wire format, plus routes, error codes and transaction steps.
 
-`rpcfw check` compares these entries. They affect neither fingerprints nor the check on a client's first call.
+`rpcfw check` compares these entries. They do not affect fingerprints.
 """
 
 from __future__ import annotations

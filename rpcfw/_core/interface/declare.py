@@ -32,6 +32,7 @@ from rpcfw._core.interface.options import NO_OPTIONS, MethodOptions, attach, has
 from rpcfw._core.interface.schema import method_schema, service_document
 from rpcfw._core.interface.signature import Declaration, read_method
 from rpcfw._core.interface.spec import MethodsByName, MethodSpec, Offload, ServiceSpec
+from rpcfw._core.interface.versions.outline import members_in
 from rpcfw.errors import InterfaceError
 
 C = TypeVar("C", bound=type)
@@ -277,7 +278,12 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
         # `whole` hashes the wire format. `places` hashes the field names of classes that are sent as arrays.
         whole, places = fingerprints.of(schema)
         methods[key] = dataclasses.replace(
-            methods[key], fingerprint=whole, places=places, schema=schema, definitions=definitions
+            methods[key],
+            fingerprint=whole,
+            places=places,
+            enum_members=members_in(schema, definitions) if describer.has_int_members else {},
+            schema=schema,
+            definitions=definitions,
         )
     doc = inspect.cleandoc(cls.__doc__ or "")
     spec_without_schema = ServiceSpec(name, version, methods, cls, doc)

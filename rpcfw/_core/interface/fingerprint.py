@@ -3,14 +3,15 @@
 # A fingerprint ignores anything that does not affect the wire format: class names, the order of named fields,
 # docstrings, constraints, default values, and options that only affect one side. It does reflect which fields share a
 # class, and the member names of untagged unions, which are sent. The names of positional fields have a second
-# fingerprint. They are not sent, but a changed name means that the value is interpreted differently.
+# fingerprint. They are not sent, but a changed name means that the value is interpreted differently. For the
+# same reason, the names of `int` enum members have a third.
 
 from __future__ import annotations
 
 import dataclasses
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from rpcfw._core.interface.kinds import Schema
@@ -159,6 +160,13 @@ class Fingerprints:
     def _named(self, named: Schema, seen: dict[str, int], *, use_cache: bool = True) -> _Parts:
         head = f'{{"name": {json.dumps(named["name"])}, "required": {json.dumps(named["required"])}, "type": '
         return [head, *self._type(named["type"], seen, use_cache=use_cache), "}"]
+
+
+def fingerprint_of_members(members: Mapping[str, Collection[int]]) -> str:
+    """Return a hash of `MethodSpec.enum_members`, or an empty string if there are none."""
+    if not members:
+        return ""
+    return _digest(json.dumps({key: sorted(values) for key, values in members.items()}, sort_keys=True))
 
 
 def _list(items: Iterable[_Parts]) -> _Parts:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar
 
 from rpcfw._core.checks.capabilities import provides
@@ -98,6 +98,7 @@ class MethodSpec:
         fingerprint: A 16-digit hex hash of the wire format: names, types, call kind and which parameters have defaults.
         places: A hash of the field names of classes that are serialized as arrays, or an empty string if the method
             uses no such classes.
+        enum_members: The values of the members of the `int` enums that the method uses, by field and member name.
         schema: The method's schema. The classes that it refers to are described in `definitions`.
         markers: The markers attached by decorators. On a server, this includes those of the implementation.
         subscription: Whether the returned stream lasts until its caller ends it, or None if that is not declared.
@@ -122,6 +123,7 @@ class MethodSpec:
     markers: tuple[Marker, ...] = ()
     inherited: Inherited = dataclasses.field(default=Inherited(), repr=False)
     subscription: bool | None = None
+    enum_members: Mapping[str, Collection[int]] = dataclasses.field(default_factory=dict, repr=False)
     path: str = dataclasses.field(init=False, repr=False, default="")
 
     def __post_init__(self) -> None:
@@ -186,7 +188,12 @@ class InternalService:
 
 def is_reserved(service: ServiceSpec) -> bool:
     """Return whether rpcfw itself declares a service."""
-    return issubclass(service.interface, InternalService) or service.name.startswith(("raft.", "rpcfw."))
+    return issubclass(service.interface, InternalService) or is_reserved_name(service.name)
+
+
+def is_reserved_name(service: str) -> bool:
+    """Return whether the name of a service has one of rpcfw's own prefixes."""
+    return service.startswith(("raft.", "rpcfw."))
 
 
 class ServerHooks:

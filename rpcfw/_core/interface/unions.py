@@ -32,7 +32,7 @@ _FAMILY_OF = {
 }
 _FAMILY_OF_VALUE = {bool: "bool", int: "int", str: "text", float: "float"}
 _DETAILS = ("rules", "enum_members")
-"""The entries that only a detailed `Describer` writes."""
+"""The entries that do not affect the wire format."""
 
 
 def literal_of(values: Iterable[Any]) -> Schema:

@@ -16,7 +16,7 @@ from rpcfw.errors import RpcError
 
 _MAX_CACHED_HEADERS: Final = 32
 _MAX_CACHED_HEADER_BYTES: Final = 2048
-_NOT_IN_MEMO: Final = frozenset([":path", "content-length", "grpc-timeout"])
+_NOT_IN_MEMO: Final = frozenset([":path", "content-length", "grpc-timeout", "rpcfw-interface"])
 """The headers that can change without invalidating `Exchange.memo`."""
 _NAME: Final = re.compile(r"[0-9a-z!#$%&'*+.^_`|~-]+")
 _PRINTABLE: Final = string.punctuation + " "

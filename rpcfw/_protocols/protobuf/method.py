@@ -56,6 +56,8 @@ class ProtoMethod:
     built on first use, so read them from their attributes for each call.
 
     Attributes:
+        spec: The method. Subclasses that have no Python types lack this attribute.
+        error_names: The full message names of the service's declared errors.
         path: The gRPC path, such as ``/shop.Orders/Get``.
         descriptor: The protobuf `MethodDescriptor`.
         has_header: Whether the method has a client stream and other parameters. The first message then carries them.
@@ -88,10 +90,10 @@ class ProtoMethod:
     def __init__(self, spec: MethodSpec) -> None:
         if codec_of(spec).has_references:
             raise RpcError(Code.UNIMPLEMENTED, unavailable(spec), executed=False)
-        self._spec = spec
+        self.spec = spec
         self._replies = _REPLIES
         self._types = tuple(each.type for each in spec.parameters)
-        self.descriptor, self._error_names = describe(spec, extends_models=True)
+        self.descriptor, self.error_names = describe(spec, extends_models=True)
         self.path = f"/{spec.service}/{self.descriptor.name}"
         self.has_header = spec.stream_parameter is not None and len(spec.parameters) > 1
         # A ``_pb2`` class's own pool also has the extensions from other files, which JSON needs.
@@ -108,7 +110,7 @@ class ProtoMethod:
     def _prepare(self) -> None:
         """Arrange for the functions to be built on first use, because most of them are not needed at startup."""
         self._errors = None
-        if _builds_at_startup(self._spec):
+        if _builds_at_startup(self.spec):
             self.build()
             return
         for name in _REQUEST_FUNCTIONS:
@@ -131,7 +133,7 @@ class ProtoMethod:
         self._error_codecs()
 
     def _build_request(self) -> None:
-        spec = self._spec
+        spec = self.spec
         forms = Forms()
         # A single ``_pb2`` parameter is the request itself, as is the parameter of a method from a .proto file.
         if not (forms.request(spec) or spec.marker(ProtoDescriptors)):
@@ -173,7 +175,7 @@ class ProtoMethod:
         self.encode_item, self.decode_item = _last_field_codec(request, item, plan, _REQUESTS)
 
     def _build_result(self) -> None:
-        spec = self._spec
+        spec = self.spec
         is_generated = spec.marker(ProtoDescriptors) is not None
         form = Forms().of(node_of(spec.result)) if is_generated else Forms().result(spec)
         # A form without a name is the record in which `Forms.result` has wrapped a value, such as an `int`.
@@ -186,9 +188,9 @@ class ProtoMethod:
         if self._errors is None:
             pool = self.descriptor.input_type.file.pool
             errors = {}
-            for error in self._spec.raises:
-                if name := self._error_names.get(error):
-                    native = codec_of(self._spec).errors[error.__name__]
+            for error in self.spec.raises:
+                if name := self.error_names.get(error):
+                    native = codec_of(self.spec).errors[error.__name__]
                     message = pool.FindMessageTypeByName(name)
                     errors[error] = name, _error_codec(message, Forms().error(error), native, self._replies)
             self._errors = errors

@@ -363,7 +363,7 @@ class ExportedObjects:
             by_name: dict[str, MethodEntry] = {}
             services[service.name] = service.version, by_name
             for method, handler in methods.items():
-                by_name[method.name] = MethodEntry(len(entries), method.fingerprint, method.places)
+                by_name[method.name] = MethodEntry.of(len(entries), method)
                 middleware = (self._keep_during, *self._middleware) if method.oneway else self._middleware
                 own = guarding_replays(middleware, method, functools.partial(call, is_replay=True))
                 entries.append(ServedMethod(codec_of(method), handler, own))

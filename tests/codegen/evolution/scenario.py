@@ -7,6 +7,9 @@
 | warning  | Natively, some call succeeds, and the new version accepts every old value      |
 | any      | A stale stub works with the new version, or fails at import naming `rpcfw gen` |
 
+A call that sets a parameter which its server lacks must fail, and is repeated without that argument. Unless the
+parameter is new, that requires a warning.
+
 gRPC is only covered by these promises if there is a lock file, and for methods without references.
 An integer may arrive as the nearest float only if a warning says so.
 """
@@ -146,7 +149,7 @@ class Scenario:
             recorder.calls = []
             recorder.result = callee.evaluate(cycled(results, index))
             try:
-                replies = await invoke(stub, offered, arguments, by_position=index % 2)
+                replies = await self.invoke_known(stub, offered, theirs, arguments, by_position=index % 2)
             except rpcfw.RpcError:
                 sender, receiver = (callee, caller) if recorder.calls else (caller, callee)
                 if not self.may_reject(route, sender, receiver):
@@ -175,6 +178,23 @@ class Scenario:
                     self.record(
                         route, self.oracle(callee, caller).values("error", recorder.result, raised.value)
                     )
+
+    async def invoke_known(self, stub, method, theirs, arguments, by_position):
+        """Call a method, and remove those of `arguments` that are rejected because the server lacks them."""
+        released = {
+            slot.name for each in self.pair.old.methods for slot in each.slots if each.name == method.name
+        }
+        while True:
+            try:
+                return await invoke(stub, method, arguments, by_position)
+            except rpcfw.RpcError as error:
+                name = error.details.get("unknown_argument")
+                if name not in arguments or name in {slot.name for slot in theirs.slots}:
+                    raise
+                is_renamed = original(name) in {original(slot.name) for slot in theirs.slots}
+                if (is_renamed or name in released) and self.outcome.verdict != "warning":
+                    raise
+                del arguments[name]
 
     def oracle(self, sender, receiver):
         lossy = self.outcome.verdict == "warning" and sender is not receiver

@@ -81,13 +81,7 @@ SAFE = {
         'coupon: str = ""',
         'coupon: str = "", gift: bool = False',
         "shop.Orders.place.gift: parameter 'gift' was added with a default: "
-        "new servers fill it in, old servers ignore it",
-    ),
-    "a parameter with a default gone": (
-        ', coupon: str = ""',
-        "",
-        "shop.Orders.place.coupon: parameter 'coupon' was removed: "
-        "old servers fill in its default, new servers ignore it",
+        "calls that set it need a new server",
     ),
     "a default for a parameter": (
         "ratio: float",
@@ -369,6 +363,12 @@ BREAKING = {
 }
 
 WARNINGS = {
+    "a parameter with a default gone": (
+        ', coupon: str = ""',
+        "",
+        "shop.Orders.place.coupon: parameter 'coupon' was removed: "
+        "calls that set it fail with new servers; stop passing it first",
+    ),
     "a parameter without its default": (
         ', coupon: str = "", color: Color = Color.RED',
         ", coupon: str, color: Color = Color.RED",

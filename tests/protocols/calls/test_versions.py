@@ -108,7 +108,7 @@ async def test_an_old_client_calls_a_new_server(harness: Harness) -> None:
 
 async def test_a_new_client_calls_an_old_server(harness: Harness) -> None:
     stub = harness.connect(await harness.serve(OLD.server)).stub(NEW.Shop)
-    assert await stub.find("pen", "green", limit=3) == NEW.Item("pen", "grey", [])
+    assert await stub.find("pen", "red", limit=None) == NEW.Item("pen", "grey", [])
     assert [item.name async for item in stub.all(1)] == ["b", "c"]
     assert await stub.keep(items(NEW.Item)) == ["x", "y"]
     with pytest.raises(NEW.Missing) as caught:

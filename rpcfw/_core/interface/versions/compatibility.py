@@ -188,7 +188,7 @@ def _method(old: Schema, new: Schema, path: str, comparison: Comparison, sides: 
 
 def _for_tool(drift: Drift) -> Drift:
     """Return a change to a method's arguments as it affects an MCP tool, which does not ignore unknown names."""
-    if drift.level != "safe" or drift.kind not in ("parameter removed", "field removed"):
+    if drift.level != "safe" or drift.kind != "field removed":
         return drift
     text = f"{drift.text}. The MCP tool rejects it from clients that have not listed the tools again"
     return dataclasses.replace(drift, text=text, at_least="warning")

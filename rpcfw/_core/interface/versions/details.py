@@ -1,4 +1,4 @@
-"""Compares the details that only `rpcfw check` reads: the names of enum members, and the rules from `rules`."""
+"""Compares details for `rpcfw check`: the names of enum members, and the rules from `rules`."""
 
 from __future__ import annotations
 

@@ -114,7 +114,7 @@ def _renamed(
 
 def _added(member: Schema, owner: Owner, name_before: str | None) -> Drift:
     forward = _missing(owner) if member["required"] else FINE
-    hint = "" if name_before is None else _RENAMED.format("from", name_before)
+    hint = "" if name_before is None else _RENAMED[owner.noun].format("from", name_before)
     if owner.old_is_closed:
         return _drift(owner, member, "added, closed", (forward, _unknown(member, owner)), hint)
     if member["required"]:
@@ -125,12 +125,12 @@ def _added(member: Schema, owner: Owner, name_before: str | None) -> Drift:
 
 def _removed(member: Schema, owner: Owner, name_now: str | None) -> Drift:
     backward = _missing(owner) if member["required"] else FINE
-    hint = "" if name_now is None else _RENAMED.format("to", name_now)
+    hint = "" if name_now is None else _RENAMED[owner.noun].format("to", name_now)
     if owner.new_is_closed:
         return _drift(owner, member, "removed, closed", (_unknown(member, owner), backward), hint)
     if member["required"]:
         return _drift(owner, member, "removed", (FINE, backward), hint)
-    level: Level = "warning" if hint else "safe"
+    level: Level = "warning" if hint or owner.noun == "parameter" else "safe"
     return _drift(owner, member, "removed, with default", (), hint, level)
 
 
@@ -242,13 +242,16 @@ def _unknown(member: Schema, owner: Owner) -> Effect:
     return Effect(Fit.SOME if member.get("may_be_absent") else Fit.NONE, text)
 
 
-_RENAMED: Final = ". Renamed {} {!r}? Then its value is lost between old and new sides: keep the name"
+_RENAMED: Final = {
+    "parameter": ". Renamed {} {!r}? Then calls that set it fail between old and new sides: keep the name",
+    "field": ". Renamed {} {!r}? Then its value is lost between old and new sides: keep the name",
+}
 _TEXTS: Final[Mapping[str, Mapping[str, str]]] = {
     "parameter": {
         "added": "was added without a default: old clients do not send it; give it a default",
-        "added, with default": "was added with a default: new servers fill it in, old servers ignore it",
+        "added, with default": "was added with a default: calls that set it need a new server",
         "removed": "was removed: new clients do not send it, and old servers require it; keep it",
-        "removed, with default": "was removed: old servers fill in its default, new servers ignore it",
+        "removed, with default": "was removed: calls that set it fail with new servers; stop passing it first",
         "default removed": "lost its default: new servers refuse calls that leave it out, generated and typed clients "
         "always send it; keep the default",
         "default added": "got a default: calls that leave it out fail with old servers, generated "

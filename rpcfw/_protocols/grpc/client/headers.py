@@ -9,6 +9,7 @@ from typing import Final
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.metadata import grouped, parts_of, repeated, unpack_metadata
 from rpcfw._protocols.grpc.status import encode_base64
+from rpcfw._protocols.grpc.versions import HEADER, TRAILER
 from rpcfw._protocols.http.errors import EXECUTED
 from rpcfw._protocols.http.headers import RESERVED_METADATA, decode_binary
 from rpcfw.errors import Code, RpcError
@@ -21,7 +22,8 @@ _NAME: Final = re.compile(r"[0-9a-z_.-]+")
 # The headers that belong to HTTP or gRPC. Callers can neither send them as metadata nor read them from a reply.
 _TRANSPORT: Final = frozenset(
     "connection content-length content-type host keep-alive proxy-connection te transfer-encoding upgrade grpc-timeout "
-    f"grpc-encoding grpc-accept-encoding grpc-status grpc-message grpc-status-details-bin :status {EXECUTED}".split()
+    f"grpc-encoding grpc-accept-encoding grpc-status grpc-message grpc-status-details-bin :status {EXECUTED} "
+    f"{TRAILER}".split()
 )
 
 
@@ -36,6 +38,8 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
         name = _HEADER_OF.get(key, key)
         if name[0] == ":":
             continue  # this entry only has a meaning in the native protocol
+        if name == HEADER:
+            continue  # it was forwarded, and describes the call of another client
         headers.append(_encode_header(key, name, value))
     if (size := sum(len(name) + len(value) for name, value in headers)) > max_bytes:
         message = f"the metadata is {size:,} bytes, which exceeds the server's limit of {max_bytes:,} bytes"
