@@ -9,6 +9,7 @@ import pytest
 
 import rpcfw
 from rpcfw._core.interface.fingerprint import fingerprint_of_members
+from rpcfw._protocols.native.wire import handshake
 from tests.support.versions import EVERY_WAY, connected, refused
 
 MOVED = "the enum member .* has different values.*add new ones at the end"
@@ -122,3 +123,30 @@ async def test_equal_enums_need_no_schema():
     ):
         assert await client.stub(members(Role)).grant(Role.READER) == "READER"
     assert called == ["grant"]
+
+
+def serve_without_member_hash(monkeypatch, service, **options):
+    with monkeypatch.context() as patch:
+        patch.setattr(handshake, "fingerprint_of_members", lambda _: "")
+        return rpcfw.serve(service, **options)
+
+
+async def test_a_swap_is_found_in_the_schema_if_the_handshake_has_no_members(monkeypatch):
+    server = serve_without_member_hash(monkeypatch, members(Swapped)())
+    async with server, rpcfw.connect(server.endpoint) as client:
+        with refused(MOVED):
+            await client.stub(members(Role)).grant(Role.READER)
+
+
+async def test_such_a_server_is_still_called_if_it_fails_the_request_for_its_schema(monkeypatch):
+    def only_grant(handler):
+        async def checked(call):
+            if call.method.name != "grant":
+                raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, "no role was given")
+            return await handler(call)
+
+        return checked
+
+    server = serve_without_member_hash(monkeypatch, members(Role)(), middleware=[only_grant])
+    async with server, rpcfw.connect(server.endpoint) as client:
+        assert await client.stub(members(Role)).grant(Role.READER) == "READER"

@@ -293,3 +293,15 @@ def test_a_value_that_cannot_be_compared_is_not_the_default():
     assert not _is_default(np.zeros(2), None)
     assert not _is_default([np.zeros(2)], (0,))
     assert not _is_default(Weights(np.zeros(2)), Weights(0))
+
+
+async def test_a_rejected_caller_does_not_end_the_check_on_a_server_without_reflection():
+    async with (
+        rpcfw.serve(Old(), middleware=[login()], protocols=[Grpc(reflection=False)]) as server,
+        rpcfw.connect(server.endpoint) as client,
+    ):
+        stub = client.stub(New)
+        with pytest.raises(RpcError, match="UNAUTHENTICATED"):
+            await stub.delete("ada")
+        with refused(LACKS):
+            await rpcfw.with_options(stub, metadata={"authorization": "Bearer token"}).delete("ada", True)
