@@ -222,7 +222,10 @@ def test_a_discriminator_is_found_beside_a_field_that_needs_local_names() -> Non
 
 def test_a_literal_of_enum_members_has_their_values() -> None:
     assert type_of(Literal[Kind.CASH, Kind.CARD]) == type_of(Literal["card", "cash"])
-    assert json.dumps(type_of(Literal[Level.LOW])) == '{"kind": "enum", "values": [1]}'
+    assert (
+        json.dumps(type_of(Literal[Level.LOW]))
+        == '{"kind": "enum", "values": [1], "enum_members": [["LOW", 1]]}'
+    )
 
 
 def test_a_literal_of_an_enum_member_is_a_discriminator() -> None:
