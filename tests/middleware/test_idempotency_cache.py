@@ -175,7 +175,7 @@ async def test_the_oldest_outcomes_are_evicted_at_the_count_and_byte_limits() ->
         await handler(keyed(key))
     assert len(memory) == 3
     assert await handler(keyed("b")) == "run 2"
-    assert await handler(keyed("a")) == "run 5"
+    assert (await outcome(handler, keyed("a"))).details == {"outcome": "unknown"}
     memory = MemoryIdempotencyStore(max_bytes=20_000)
     handler = one_tenant_cache(store=memory)(Fleet(a=answers("x" * 4000)))
     for key in "abcd":
@@ -499,9 +499,9 @@ class Shelf:
 async def test_servers_that_share_a_store_answer_each_others_calls() -> None:
     shelf, fleet = Shelf(), Fleet(a=counted())
     one, two = one_tenant_cache(store=shelf), one_tenant_cache(store=shelf)
-    assert one.memory == two.memory == "shelf"
+    assert one.memory == two.memory == "shelf+scope"
     assert await one(fleet)(keyed("k")) == "run 1"
-    assert await two(fleet)(keyed("k", again="shelf", span="1")) == "run 1"
+    assert await two(fleet)(keyed("k", again=one.memory, span="1")) == "run 1"
     assert len(fleet.calls) == 1
 
 

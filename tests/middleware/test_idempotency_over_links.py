@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Callable
 
 import pytest
 
@@ -34,7 +35,9 @@ class Till:
         return number * 10
 
 
-def till(simulation: Simulation, name: str, taken: Counter[int], *middleware: type[IdempotencyCache]) -> Host:
+def till(
+    simulation: Simulation, name: str, taken: Counter[int], *middleware: Callable[[], IdempotencyCache]
+) -> Host:
     async def main(host: Host) -> None:
         made: list[Middleware] = [make() for make in middleware]
         server = rpcfw.serve(Till(taken), listen="tcp://0.0.0.0:7000", limits=QUIET, middleware=made)
@@ -167,7 +170,7 @@ def test_a_call_with_a_key_survives_an_outage_within_its_deadline(
 def test_a_real_server_rejects_an_explicit_key_reused_for_another_call() -> None:
     async def scenario(simulation: Simulation) -> None:
         taken: Counter[int] = Counter()
-        till(simulation, "shop", taken, IdempotencyCache)
+        till(simulation, "shop", taken, one_tenant_cache)
         async with rpcfw.connect("tcp://shop:7000") as client:
             stub = rpcfw.with_options(client.stub(Till), metadata={":key": "order 4711"})
             assert [await stub.take(1), await stub.take(1)] == [10, 10]

@@ -23,13 +23,13 @@ from rpcfw._core.metadata import pack_metadata
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware import (
     Hedge,
+    IdempotencyCache,
     IdempotencyKeys,
     MemoryIdempotencyStore,
     Retry,
     retry,
 )
 from tests.middleware.fleet import call_of, outcome, told
-from tests.support.one_tenant import one_tenant_cache
 from tests.support.virtual_time import virtual_time
 
 
@@ -91,7 +91,7 @@ class Boot:
         self.world = world
         memory = MemoryIdempotencyStore(max_entries=world.max_entries, rng=world.rng)
         self.memory = memory.memory
-        self.handler = one_tenant_cache(store=memory)(world.run)
+        self.handler = IdempotencyCache(store=memory)(world.run)
         self.tasks: set[asyncio.Task[Any]] = set()
         self.dead = asyncio.get_running_loop().create_future()
 
