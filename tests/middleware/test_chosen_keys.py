@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import hashlib
 import uuid
+from collections.abc import AsyncIterator
 
 import httpx
 import pytest
@@ -46,6 +47,13 @@ class Invoices:
     @rpcfw.idempotent
     async def show(self, tenant: str = rpcfw.Depends(tenant_of)) -> str:
         return tenant
+
+    async def send_all(self) -> AsyncIterator[int]:
+        yield await self.count()
+
+    @rpcfw.idempotent
+    async def watch(self) -> AsyncIterator[int]:
+        yield self.runs
 
     @rpcfw.method(raises=[Declined])
     async def decline(self) -> None:
@@ -135,6 +143,16 @@ async def test_the_scope_for_one_tenant_finds_the_records_from_before_it_was_add
 async def test_an_idempotent_method_runs_instead_of_rejecting_a_key():
     async with serving(IdempotencyCache()) as stub:
         assert [await stub("a", tenant=name).show() for name in ("north", "south")] == ["north", "south"]
+
+
+async def test_a_stream_that_may_not_run_twice_rejects_a_chosen_key():
+    async with serving(IdempotencyCache()) as stub:
+        with pytest.raises(RpcError, match=r"FAILED_PRECONDITION.*streams do not support") as raised:
+            [run async for run in stub(RANDOM).send_all()]
+        assert raised.value.executed is False
+        assert [runs async for runs in stub(RANDOM).watch()] == [0]
+        without_key = stub(RANDOM).with_options(metadata={":key": None})
+        assert [run async for run in without_key.send_all()] == [1]
 
 
 async def test_the_custom_store_of_the_manual_replays_results_and_errors_after_a_restart(tmp_path):

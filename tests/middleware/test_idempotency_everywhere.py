@@ -220,8 +220,8 @@ async def test_without_a_cache_the_native_client_reports_supplied_keys(caplog):
         assert (raised.value.executed, await bank.place(None)) == (False, 1)
         await bank.pay(Transfer(Account(), 1))
         assert "Bank/pay: idempotency" not in caplog.text
-        await keyed(bank, b"order 7").pay(Transfer(Account(), 1))
-        assert "Bank/pay: idempotency keys cannot" in caplog.text
+        with pytest.raises(rpcfw.RpcError, match=r"FAILED_PRECONDITION.*IdempotencyCache"):
+            await keyed(bank, b"order 7").pay(Transfer(Account(), 1))
 
 
 async def test_grpc_does_not_suggest_a_header_that_the_cache_ignores():
@@ -297,8 +297,8 @@ async def test_callers_that_a_dependency_identifies_need_a_scope(scope, caplog):
             (await web.post("/Shop/buy", json={"count": count}, headers={"tenant": tenant})).status_code
             for tenant, count in [("a", 1), ("b", 2), ("a", 2), ("", 1)]
         ]
-    assert statuses == ([200, 200, 400, 401] if scope else [200, 400, 400, 200])
-    assert caplog.text.count("scope=") == (scope is None)
+    assert statuses == ([200, 200, 400, 401] if scope else [400] * 4)
+    assert ("scope=" in caplog.text) == (scope is None)
 
 
 async def test_a_provider_that_cannot_be_a_scope_is_rejected(caplog):
@@ -418,14 +418,14 @@ async def test_a_one_way_call_runs_once(scheme, caplog):
     assert "already used" in caplog.text
 
 
-@pytest.mark.parametrize(("scheme", "caches"), [("tcp", 1), ("grpc", 1), ("grpc", 0)])
-async def test_a_key_on_a_stream_is_reported_once(scheme, caches, caplog):
+@pytest.mark.parametrize("caches", [1, 0])
+async def test_a_key_header_on_a_stream_is_reported_once(caches, caplog):
     @rpcfw.service("Feed")
     class Feed:
         async def watch(self) -> AsyncIterator[int]:
             yield 1
 
-    async with serve(Feed(), *[one_tenant_cache()] * caches) as server, connect(server, scheme) as feed:
+    async with serve(Feed(), *[one_tenant_cache()] * caches) as server, connect(server, "grpc") as feed:
         assert [item for _ in range(2) async for item in keyed(feed).watch()] == [1, 1]
     assert caplog.text.count("streams do not support keys") == 1
 
