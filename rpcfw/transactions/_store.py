@@ -326,8 +326,12 @@ def now_ms(after_s: float = 0.0) -> int:
 
 
 def new_id() -> str:
-    """Return a unique ID that starts with the time. It does not depend on `random.seed`."""
-    return f"{now_ms():012x}{new_rng().getrandbits(80):020x}"
+    """Return a unique ID that starts with the time. It does not depend on `random.seed`.
+
+    It is a UUID of version 7 without hyphens, so that `IdempotencyCache` accepts it as a key.
+    """
+    rng = new_rng()
+    return f"{now_ms():012x}7{rng.getrandbits(12):03x}{0b10 << 62 | rng.getrandbits(62):016x}"
 
 
 def created_at_ms(id: str) -> int:

@@ -150,6 +150,49 @@ def charging(kind, guards):
     return Payments
 
 
+@pytest.mark.parametrize("commits", [False, True])
+async def test_a_step_and_its_follow_up_can_pass_their_keys_to_a_cache_without_a_scope(transactions, commits):
+    @rpcfw.service
+    class Provider:
+        runs = 0
+
+        async def run(self) -> None:
+            self.runs += 1
+
+    async def run_twice():
+        keyed = client.stub(Provider).with_options(metadata={":key": tx.current().key})
+        await keyed.run()
+        await keyed.run()
+
+    @rpcfw.service
+    class Seats:
+        @tx.reservation()
+        async def hold(self, db=rpcfw.Depends(tx.session)) -> None:
+            await run_twice()
+
+        @tx.confirm(hold)
+        async def sell(self) -> None:
+            await run_twice()
+
+        @tx.cancel(hold)
+        async def release(self) -> None:
+            await run_twice()
+
+    provider, seats = Provider(), transactions.stub(Seats)
+    async with (
+        rpcfw.serve(provider, middleware=[IdempotencyCache()]) as server,
+        rpcfw.connect(server.endpoint) as client,
+        transactions.serve(Seats()),
+    ):
+        with contextlib.suppress(KeyError):
+            async with transactions.saga():
+                await seats.hold()
+                if not commits:
+                    raise KeyError
+        await transactions.wait_idle(60)
+    assert provider.runs == 2
+
+
 async def pay(transactions, stub, commits):
     with contextlib.suppress(KeyError):
         async with transactions.saga():

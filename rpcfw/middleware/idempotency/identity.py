@@ -28,8 +28,8 @@ _RANDOM_UUID = re.compile(
     r'"?[0-9a-f]{8}-?[0-9a-f]{4}-?[47][0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}"?', re.IGNORECASE
 )
 """A UUID of version 4 or 7. The IETF's draft of the `Idempotency-Key` header puts it in quotes."""
-_KEY_AFTER_UNDO = re.compile("after [0-9a-f]{32}")
-"""The key with which a saga sends an undone step again. It has that step's random ID."""
+_KEY_OF_STEP = re.compile("after [0-9a-f]{32}|[0-9a-f]{32}-(complete|undo)")
+"""A key with the random ID of a saga's step: that of a step that is sent again after its undo, or of a follow-up."""
 
 
 def key_of(call: Call, metadata: Mapping[str, str | bytes], scope: object = None) -> bytes:
@@ -70,7 +70,7 @@ def user_of(call: Call) -> str:
 
 def is_random(key: str | bytes) -> bool:
     """Return whether a chosen key is random, so that no other caller will choose it too."""
-    return isinstance(key, str) and bool(_RANDOM_UUID.fullmatch(key) or _KEY_AFTER_UNDO.fullmatch(key))
+    return isinstance(key, str) and bool(_RANDOM_UUID.fullmatch(key) or _KEY_OF_STEP.fullmatch(key))
 
 
 def digest_of_call(call: Call) -> bytes:
