@@ -110,16 +110,23 @@ def decode_copy(declared: Any, copy: bytes) -> Any:
     result = _restored(declared, copy)
     if not node_of(declared).holds(runs_validators):
         return result
-    stored, restored = _leaves_of(copy), _leaves_of(encode_copy(declared, result))
-    # Another version of the type may have written the copy, so ignore the fields that only one of the two has.
-    shared_paths = {path for path, _ in stored} & {path for path, _ in restored}
-    for path, _ in (stored - restored) + (restored - stored):
-        if path in shared_paths:
-            raise MessageError(
-                f"validating a copy of the result changes {_name_of(path)}; make the validator leave its own output "
-                "unchanged"
-            )
+    if field := changed_field(copy, encode_copy(declared, result)):
+        raise MessageError(
+            f"validating a copy of the result changes {field}; make the validator leave its own output unchanged"
+        )
     return result
+
+
+def changed_field(copy: bytes, encoded_again: bytes) -> str:
+    """Return the name of a field that differs between two encodings of a value, or an empty string."""
+    before = _leaves_of(copy)
+    after = _leaves_of(encoded_again)
+    # Another version of the type may have written the copy, so ignore the fields that only one of the two has.
+    shared_paths = {path for path, _ in before} & {path for path, _ in after}
+    for path, _ in (before - after) + (after - before):
+        if path in shared_paths:
+            return _name_of(path)
+    return ""
 
 
 def check_computed_values(declared: Any, result: Any, copy: bytes) -> None:

@@ -62,6 +62,10 @@ class Price(BaseModel):
     cents: Annotated[int, pydantic.AfterValidator(lambda euros: euros * 100)]
 
 
+class LockedPrice(Price):
+    _lock: object = pydantic.PrivateAttr(default_factory=threading.Lock)
+
+
 class Reading(BaseModel):
     value: Annotated[float, pydantic.AfterValidator(abs)]
     pin: pydantic.SecretStr
@@ -104,6 +108,10 @@ class Pool:
         return hit.score
 
     @rpcfw.in_process
+    def describe(self, hit: LockedHit, price: LockedPrice | None = None) -> str:
+        return hit.text
+
+    @rpcfw.in_process
     def locked(self, is_scored: bool) -> LockedHit:
         return scored(LockedHit()) if is_scored else LockedHit()
 
@@ -130,6 +138,8 @@ async def test_a_pool_process_receives_and_returns_values_unchanged():
         assert await call("page") == {"link": ""}
         assert await call("price", price={"cents": 2}) == [200, {"cents": 200}]
         assert await call("score", hit={}) == 7
+        assert await call("describe", hit={"text": "tea"}) == "tea"
+        assert (await web.post("/Pool/describe", json={"hit": {}, "price": {"cents": 2}})).status_code == 500
         assert await call("locked", is_scored=False) == {"text": "", "score": 0}
         assert (await web.post("/Pool/locked", json={"is_scored": True})).status_code == 500
 

@@ -14,23 +14,37 @@ from rpcfw._core.codec import plan_of
 from rpcfw._core.codec.common.arrays import receiving_arrays
 from rpcfw._core.codec.send.conform import writable_maker
 from rpcfw._core.codec.send.undeclared import is_untyped, may_hold_untyped_messages, with_loaded_rows
+from rpcfw._core.failures.public import internal
 from rpcfw._core.method_codec import MethodCodec
-from rpcfw._core.result_copy import check_computed_values, decode_copy, encode_copy
+from rpcfw._core.result_copy import changed_field, check_computed_values, decode_copy, encode_copy
 from rpcfw._core.tree import Node, node_of
 from rpcfw._core.tree.traits import runs_serializers, runs_validators
+from rpcfw.errors import Code, RpcError
 
 _PICKLED = b"\xc1"
 """The prefix of a pickled value. It is invalid in MessagePack."""
 
 
 def pack_arguments(codec: MethodCodec, arguments: tuple[Any, ...]) -> bytes:
-    """Return the arguments of a call as bytes. Raises RpcError if they cannot be encoded."""
+    """Return the arguments of a call as bytes. Raises RpcError if they cannot be passed on unchanged."""
     data = codec.encode_arguments(arguments)
     if not any(node.holds(_may_change) for node in codec.arguments.nodes):
         return data
     if _is_restored(codec.arguments.decode_stored, data, arguments):
         return data
-    return _pickled(arguments) or data
+    if pickled := _pickled(arguments):
+        return pickled
+    try:
+        restored = unpack_arguments(codec, data)
+    except Exception:  # the pool process fails in the same way, and reports the error
+        return data
+    if field := changed_field(data, codec.encode_arguments(restored)):
+        message = (
+            f"{codec.path}: an argument cannot be pickled, and a copy changes {field}; remove the attribute that "
+            "cannot be pickled, or the validator or serializer that changes its own output"
+        )
+        raise internal(RpcError(Code.INTERNAL, message, executed=False))
+    return data
 
 
 def unpack_arguments(codec: MethodCodec, data: bytes) -> Any:
