@@ -160,7 +160,8 @@ def _has_hidden_state(model: type) -> bool:
     """Return whether the serializers of a model may read a private attribute, or a subclass's override."""
     if getattr(model, "__private_attributes__", None):
         return True
-    return any(changes_writers(each, model) or _has_hidden_state(each) for each in model.__subclasses__())
+    subclasses: list[type] = model.__subclasses__()
+    return any(changes_writers(each, model) or _has_hidden_state(each) for each in subclasses)
 
 
 @per_node
