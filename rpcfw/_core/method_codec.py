@@ -30,6 +30,7 @@ from rpcfw._core.interface.markers import is_service
 from rpcfw._core.interface.spec import CallKind, MethodSpec
 from rpcfw._core.result_copy import encode_copy
 from rpcfw._core.tree import Node, Record, Reference, node_of
+from rpcfw._core.tree.ignored import check_exclusions, check_methods
 from rpcfw._core.tree.traits import (
     has_excluded_fields,
     has_serializers,
@@ -71,6 +72,7 @@ class MethodCodec:
         self.path = spec.path
         self.has_references = any(node.holds(Reference) for node in _signature_nodes(spec))
         _check_references(spec)
+        _check_declarations(spec)
         self.is_unary = spec.kind is CallKind.UNARY
         self.is_plain = self.is_unary and not spec.oneway
         # An implementation can add validators to its parameters, and decoding a stored copy would run them a second
@@ -244,6 +246,15 @@ def _excludes_fields(values: list[object]) -> bool:
 def _signature_nodes(spec: MethodSpec) -> list[Node]:
     """Return the types of a method's result and parameters."""
     return [node_of(spec.result), *(node_of(each.type) for each in spec.parameters)]
+
+
+def _check_declarations(spec: MethodSpec) -> None:
+    """Raise TypeError for an exclusion, a validator or a serializer that would have no effect."""
+    replies = [node_of(spec.result), *map(node_of, spec.raises)]
+    for node in replies:
+        check_exclusions(node)
+    for node in (*replies, *(node_of(each.type) for each in spec.parameters)):
+        check_methods(node)
 
 
 def _check_references(spec: MethodSpec) -> None:

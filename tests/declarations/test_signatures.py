@@ -244,21 +244,18 @@ class Count:
 FIRST, SECOND = Count(), Count()
 
 
-async def test_two_named_providers_both_run_and_the_result_keeps_its_format(caplog):
+async def test_two_named_providers_both_run(caplog):
     @rpcfw.service
     class Api(Protocol):
         async def run(self, guard: None = rpcfw.Depends(FIRST)) -> int: ...
 
     class Service(Api):
-        async def run(
-            self, guard: None = rpcfw.Depends(SECOND)
-        ) -> Annotated[int, pydantic.PlainSerializer(hex)]:
+        async def run(self, guard: None = rpcfw.Depends(SECOND)) -> int:
             return FIRST.calls + SECOND.calls
 
     async with in_memory(Service()) as client:
         assert await client.stub(Api).run() == 2
     assert "share one provider" in caplog.text
-    assert "the metadata of the result has no effect" in caplog.text
 
 
 @pytest.mark.parametrize(

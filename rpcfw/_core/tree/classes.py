@@ -9,12 +9,20 @@ import functools
 import ipaddress
 import pathlib
 from collections.abc import Callable, Mapping
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, Literal, ParamSpec, TypeVar, cast
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 _SENT_AS_TEXT = frozenset({"AnyUrl", "MongoDsn", "NatsDsn", "PostgresDsn", "NameEmail"})
+_DECORATOR_GROUPS = (
+    "validators",
+    "field_validators",
+    "root_validators",
+    "model_validators",
+    "field_serializers",
+    "model_serializers",
+)
 ADDRESSES_AND_PATHS = (
     pathlib.PurePath,
     ipaddress.IPv4Address,
@@ -55,6 +63,22 @@ def is_sent_as_text(cls: type) -> bool:
 def decorators_of(cls: type) -> Any:
     """Return pydantic's record of a class's validators, serializers and computed fields, or None if it has none."""
     return getattr(cls, "__pydantic_decorators__", None)
+
+
+@per_class
+def decorated_methods(cls: type, kind: Literal["Validator", "Serializer"]) -> dict[str, Any]:
+    """Return the settings of a class's validator or serializer methods by name, even if pydantic has not seen it."""
+    found: dict[str, Any] = {}
+    for base in reversed(cls.__mro__):
+        for name, member in vars(base).items():
+            found.pop(name, None)  # a subclass may override the method
+            if "PydanticDescriptorProxy" in pydantic_names(type(member)):
+                found[name] = member.decorator_info
+        # In its own classes, pydantic replaces the proxies with the methods, and keeps a record instead.
+        if (recorded := vars(base).get("__pydantic_decorators__")) is not None:
+            for group in _DECORATOR_GROUPS:
+                found |= {name: each.info for name, each in getattr(recorded, group).items()}
+    return {name: info for name, info in found.items() if kind in type(info).__name__}
 
 
 def config_of(cls: type) -> Mapping[str, Any]:

@@ -17,7 +17,7 @@ from typing import Any
 from rpcfw._core.custom_types import ArrayType, MessageType
 from rpcfw._core.custom_types.described import TEXT_LIKE
 from rpcfw._core.tree.classes import (
-    decorators_of,
+    decorated_methods,
     has_validators,
     has_writers,
     is_secret_class,
@@ -175,13 +175,13 @@ def runs_validators(node: Node) -> bool:
 
 def runs_serializers(node: Node) -> bool:
     """Return whether writing a type, without its children, runs a program's serializer or computed field."""
-    return has_writers(node.cls) or bool(serializers_of(node))
+    return has_writers(node.cls) or has_serializers(node)
 
 
 def has_serializers(node: Node) -> bool:
     """Return whether a type, without its children, has a program's serializer. Computed fields do not count."""
-    found = decorators_of(node.cls)
-    return bool(serializers_of(node) or (found and (found.field_serializers or found.model_serializers)))
+    has_methods = isinstance(node, Record) and decorated_methods(node.cls, "Serializer")
+    return bool(has_methods or serializers_of(node))
 
 
 def constrained_class(node: Node) -> type | None:

@@ -1,0 +1,145 @@
+"""Rejects the exclusions, validators and serializers that would have no effect where a program has put them.
+
+pydantic only applies a class's decorated methods if it handles that class, and `Field(exclude=True)` only works on a
+whole field. Anywhere else, an invalid value would reach a method, or a hidden value would reach a caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rpcfw._core.hints import UnresolvedAnnotation
+from rpcfw._core.hints.shape import if_loaded
+from rpcfw._core.tree.classes import config_of, decorated_methods
+from rpcfw._core.tree.nodes import Model, Node, PydanticClass, Reach, Record
+from rpcfw._core.tree.traits import serializers_of, wire_types
+
+_TEXT_SETTINGS = ("str_min_length", "str_max_length", "str_strip_whitespace", "str_to_lower", "str_to_upper")
+
+
+def check_exclusions(reply: Node) -> None:
+    """Raise TypeError if a result or an error would contain a value that is declared as excluded."""
+    for root in (reply, *wire_types(reply)):
+        if not root.holds(_exclusion_of):
+            continue
+        for where, node in _sent_parts(root, "the result", set()):
+            if setting := _exclusion_of(node):
+                owners = "a pydantic model"
+                if setting == "exclude":
+                    owners += ", a dataclass or a TypedDict"
+                raise TypeError(
+                    f"{where} would be sent, because Field({setting}=...) has no effect there; put it on a field of "
+                    f"{owners}, outside of any union, collection or named alias, or remove it"
+                )
+
+
+def _exclusion_of(node: Node) -> str:
+    """Return "exclude" or "exclude_if" if a type's own metadata sets that, or else an empty string."""
+    infos = [note for note in node.notes if isinstance(note, if_loaded("pydantic.fields", "FieldInfo"))]
+    settings = [info.exclude for info in infos if info.exclude is not None]
+    if settings and settings[-1]:
+        return "exclude"
+    return "exclude_if" if any(info.exclude_if for info in infos) else ""
+
+
+def _sent_parts(node: Node, where: str, seen: set[Node]) -> Iterator[tuple[str, Node]]:
+    """Yield the types in a reply, each with the name of the field that it belongs to."""
+    if node in seen:
+        return
+    seen.add(node)
+    yield where, node
+    if not isinstance(node, Record):
+        for child in node.children:
+            yield from _sent_parts(child, where, seen)
+        return
+    for field in node.fields:
+        if not field.is_excluded:
+            yield from _sent_parts(field.node, f"{node.cls.__name__}.{field.attribute}", seen)
+
+
+def hidden_only_by_subclass(declared: Node, implemented: Node) -> str:
+    """Return a field of a declared class that only the subclass in an implementation's type hides, or ""."""
+    bases = [part for part in declared.walk(Reach.OUTSIDE_CLASSES) if isinstance(part, Record)]
+    for own in implemented.walk(Reach.OUTSIDE_CLASSES):
+        if not isinstance(own, Record) or any(own.cls is base.cls for base in bases):
+            continue
+        for base in bases:
+            if base.cls in own.cls.__mro__:
+                sent = {field.name for field in base.fields} - _hidden_fields(base)
+                if names := sent & _hidden_fields(own):
+                    return f"{own.cls.__name__}.{min(names)}"
+    return ""
+
+
+def _hidden_fields(node: Record) -> set[str]:
+    """Return the fields of a class that are excluded, or that a serializer may mask."""
+    try:
+        hidden = {field.name for field in node.fields if field.is_excluded or serializers_of(field.node)}
+    except UnresolvedAnnotation:  # an undeclared class may import its types only for type checkers
+        return set()
+    for method in decorated_methods(node.cls, "Serializer").values():
+        names = getattr(method, "fields", ("*",))  # a model serializer writes all fields
+        hidden |= {field.name for field in node.fields if field.name in names or "*" in names}
+    return hidden
+
+
+def check_methods(declared: Node) -> None:
+    """Raise TypeError if a type has a class whose pydantic validators, serializers or settings would not apply."""
+    for root in (declared, *wire_types(declared)):
+        if not root.holds(_relies_on_pydantic):
+            continue
+        for node in filter(_relies_on_pydantic, root.walk()):
+            if not _is_known_to_pydantic(node):
+                _reject(node, _validation_of(node) + _serializers_of(node))
+        for node in filter(_relies_on_pydantic, root.walk(Reach.OUTSIDE_MODELS)):
+            _reject(node, _validation_of(node) + _serializers_of(node))
+        # A pydantic dataclass validates the classes inside it, but only a model lets pydantic serialize them.
+        for owner in root.walk():
+            if isinstance(owner, PydanticClass) and not isinstance(owner, Model):
+                parts = [part for child in owner.children for part in child.walk(Reach.OUTSIDE_MODELS)]
+                for node in filter(_relies_on_pydantic, parts):
+                    _reject(node, _serializers_of(node))
+
+
+def _relies_on_pydantic(node: Node) -> bool:
+    """Return whether a class has declarations that only apply if pydantic handles a class around it."""
+    if not isinstance(node, Record):
+        return False
+    if isinstance(node, PydanticClass) and not issubclass(node.cls, BaseException):
+        return False
+    return bool(_validation_of(node) or _serializers_of(node))
+
+
+def _is_known_to_pydantic(node: Node) -> bool:
+    """Return whether pydantic reads the methods of a class that it finds inside one of its own."""
+    return isinstance(node, Record) and node.class_kind in ("dataclass", "typed dict")
+
+
+def _validation_of(node: Node) -> list[str]:
+    """Return the validator methods of a class, and its settings that reject or change values."""
+    if isinstance(node, PydanticClass):  # its constructor applies them
+        return []
+    found = [f"{node.cls.__name__}.{name}" for name in decorated_methods(node.cls, "Validator")]
+    for name, value in config_of(node.cls).items():
+        if (name in _TEXT_SETTINGS and value) or (name, value) == ("extra", "forbid"):
+            found.append(f"the setting {name}={value!r} of {node.cls.__name__}")
+    return found
+
+
+def _serializers_of(node: Node) -> list[str]:
+    return [f"{node.cls.__name__}.{name}" for name in decorated_methods(node.cls, "Serializer")]
+
+
+def _reject(node: Node, declarations: list[str]) -> None:
+    if not declarations:
+        return
+    if issubclass(node.cls, BaseException):
+        fix = "put the validator or serializer in the field's Annotated metadata"
+    elif isinstance(node, Record) and node.class_kind == "dataclass":
+        fix = "decorate the class with pydantic.dataclasses.dataclass"
+    else:
+        fix = "use a pydantic.BaseModel"
+    raise TypeError(
+        f"{declarations[0]} would have no effect, because pydantic does not handle the class there; {fix}. "
+        "If stored values may be invalid, remove it first, correct the values, and then add it back"
+    )
