@@ -30,7 +30,7 @@ from rpcfw._core.interface.markers import is_service
 from rpcfw._core.interface.spec import CallKind, MethodSpec
 from rpcfw._core.result_copy import encode_copy
 from rpcfw._core.tree import Node, Record, Reference, node_of
-from rpcfw._core.tree.ignored import check_exclusions, check_methods
+from rpcfw._core.tree.ignored import check_constraints, check_exclusions, check_methods, check_tables
 from rpcfw._core.tree.traits import (
     has_excluded_fields,
     has_serializers,
@@ -249,12 +249,14 @@ def _signature_nodes(spec: MethodSpec) -> list[Node]:
 
 
 def _check_declarations(spec: MethodSpec) -> None:
-    """Raise TypeError for an exclusion, a validator or a serializer that would have no effect."""
-    replies = [node_of(spec.result), *map(node_of, spec.raises)]
-    for node in replies:
-        check_exclusions(node)
-    for node in (*replies, *(node_of(each.type) for each in spec.parameters)):
-        check_methods(node)
+    """Raise TypeError for an exclusion, a constraint, a validator or a serializer that would have no effect."""
+    for reply in map(node_of, (spec.result, *spec.raises)):
+        check_exclusions(reply)
+        check_methods(reply)
+    for argument in (node_of(each.type) for each in spec.parameters):
+        check_methods(argument)
+        check_constraints(argument)
+        check_tables(argument)
 
 
 def _check_references(spec: MethodSpec) -> None:

@@ -1,6 +1,7 @@
 """An exclusion, a validator or a serializer takes effect, or the server does not start."""
 
 import dataclasses
+import uuid
 from collections.abc import AsyncIterator
 from typing import Annotated, NamedTuple, Protocol
 
@@ -303,3 +304,35 @@ def test_the_error_offers_a_way_that_keeps_invalid_stored_values_readable():
 def test_settings_that_validate_nothing_are_accepted():
     cls = pydantic.with_config(arbitrary_types_allowed=True, extra="ignore")(dataclass_with(str))
     rpcfw.serve(taking(cls))
+
+
+Cents = Annotated[int, msgspec.Meta(gt=0)]
+
+
+@pytest.mark.parametrize(
+    "declared",
+    [
+        create_model("Order", cents=Cents),
+        create_model("Order", cents=list[Cents | None]),
+        create_model("Order", user=dataclass_with(Cents)),
+        Annotated[str, msgspec.Meta(max_length=1)] | uuid.UUID,
+    ],
+)
+def test_a_constraint_of_msgspec_is_rejected_where_pydantic_validates(declared):
+    with pytest.raises(rpcfw.InterfaceError, match=r"Meta\(.*use pydantic\.Field"):
+        rpcfw.serve(taking(declared))
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        (Annotated[int, Field(gt=0), msgspec.Meta(description="in cents")], -1),
+        (list[Annotated[Cents, Field(gt=0)]], [-1]),
+        (msgspec.defstruct("Price", [("cents", Cents)]), {"cents": -1}),
+    ],
+)
+async def test_a_constraint_that_applies_inside_a_model_is_accepted(field, value):
+    service = taking(create_model("Order", cents=field, __config__={"arbitrary_types_allowed": True}))
+    async with in_memory(service) as client:
+        with pytest.raises(rpcfw.RpcError, match="INVALID_ARGUMENT"):
+            await client.stub(type(service)).take({"cents": value})

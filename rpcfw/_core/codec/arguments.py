@@ -18,15 +18,19 @@ import msgspec
 from rpcfw._core.codec.common.arrays import sending_arrays
 from rpcfw._core.codec.common.errors import MessageError
 from rpcfw._core.codec.common.functions import Buffer, Convert, Encoded, at, same, then
-from rpcfw._core.codec.common.packing import encode_revealing, encode_value
+from rpcfw._core.codec.common.packing import encode_value
 from rpcfw._core.codec.plan import (
     BINARY_HEAD_BYTES,
     LARGE_BYTES,
     Plan,
     binary_head,
     built,
+    is_for_requests,
     lazy_decoders,
+    receiving,
     reducer_for,
+    sending,
+    writer_of,
 )
 from rpcfw._core.codec.receive.json import json_reader
 from rpcfw._core.codec.receive.msgpack import decoders_of
@@ -35,7 +39,6 @@ from rpcfw._core.codec.send.conform import narrower
 from rpcfw._core.codec.send.exact import POSITIONS, if_exact
 from rpcfw._core.codec.send.json import check_representable
 from rpcfw._core.codec.send.msgpack import Reducer
-from rpcfw._core.codec.send.stand_ins import revealing
 from rpcfw._core.speedups.choice import records
 from rpcfw._core.tree import Node, node_of
 from rpcfw._core.tree.traits import is_array
@@ -70,17 +73,21 @@ class ArgumentsPlan(Plan):
 
     def conformer(self, *, reveal: bool) -> Convert:
         """Return a function that turns the dicts, rows and subclasses in the arguments into their declared classes."""
-        return _each_argument(self.names, [narrower(node) for node in self.nodes], reveal)
+        return _each_argument(self.names, [narrower(node) for node in self.nodes], Reducer(), reveal)
 
     def converter(self, dialect: DataDialect) -> Convert:
         """Return a function that validates the built-in data of arguments by name, and returns a tuple."""
-        return then(converter_of(self.node, dialect), msgspec.structs.astuple)
+        return then(self._receiving(converter_of(self.node, dialect)), msgspec.structs.astuple)
 
     def json_decoder(self) -> Convert:
         """Return a function that parses and validates a JSON object of arguments, and returns a tuple."""
         for node in self.nodes:
             check_representable(node)
-        return built(lambda: json_reader(self.node, self.encoding_error, is_arguments=True), *self.nodes)
+        read = built(lambda: json_reader(self.node, self.encoding_error, is_arguments=True), *self.nodes)
+        return self._receiving(read)
+
+    def _receiving(self, decode: Convert) -> Convert:
+        return receiving(decode, self.nodes, self.is_request)
 
     def record(self, values: Sequence[object]) -> object:
         """Return the arguments as an instance of `type`."""
@@ -161,27 +168,28 @@ def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, reducer: 
     binaries.sort(key=lambda binary: -len(binary[0]))
 
     def build_encoder() -> Convert:
-        write = encode_revealing if reveal else encode_value
+        write = writer_of(nodes, reducer, reveal)
         encode = _writer(record, write) if is_positional else then(functools.partial(_by_name, names), write)
         if binaries:
             encode = _without_copying(names, encode, write)
         encode = _reducing(names, nodes, reducer, encode, encode, reveal)
         has_arrays = any(node.holds(is_array) for node in nodes)
-        # This codec encodes requests and the fields of declared errors, and only requests reveal their secrets.
-        is_request = reveal
-        # An error is sent after the handler has returned, so its arrays must be copied.
-        return sending_arrays(encode, borrow=is_request) if has_arrays else encode
+        # An error, which reveals no secrets, is sent after the handler has returned, so its arrays must be copied.
+        return sending_arrays(encode, borrow=reveal) if has_arrays else encode
 
     decoders = lazy_decoders(lambda: decoders_of(node_of(record), is_arguments=True), *nodes)
+    is_request = is_for_requests(reducer, reveal)
+    decode_small = receiving(decoders.small, nodes, is_request)
     return ArgumentsPlan(
         record,
         built(build_encoder, *nodes),
-        then(decoders.any_size, msgspec.structs.astuple),
-        then(decoders.small, msgspec.structs.astuple),
+        then(receiving(decoders.any_size, nodes, is_request), msgspec.structs.astuple),
+        then(decode_small, msgspec.structs.astuple),
         names=names,
         nodes=nodes,
         binaries=tuple(binaries),
-        decode_record=decoders.small,
+        decode_record=decode_small,
+        is_request=is_request,
         decode_unlimited=then(decoders.unlimited, msgspec.structs.astuple),
     )
 
@@ -227,17 +235,19 @@ def _reducing(
     steps = [reducer.of(node) if reducer.may_change(node) else same for node in nodes]
     # The arguments are exact if they are a tuple whose items match `expected` by position. None matches any value.
     return if_exact(
-        {tuple: (POSITIONS, expected)}, on_exact, then(_each_argument(names, steps, reveal), on_reduced)
+        {tuple: (POSITIONS, expected)},
+        on_exact,
+        then(_each_argument(names, steps, reducer, reveal), on_reduced),
     )
 
 
-def _each_argument(names: Sequence[str], steps: Sequence[Convert], reveal: bool) -> Convert:
+def _each_argument(names: Sequence[str], steps: Sequence[Convert], reducer: Reducer, reveal: bool) -> Convert:
     def convert(values: Arguments) -> Arguments:
         return tuple(
             at(f".{name}", step, value) for name, step, value in zip(names, steps, values, strict=True)
         )
 
-    return revealing(convert) if reveal else convert
+    return sending(convert, reducer, reveal)
 
 
 def _without_copying(names: Sequence[str], encode: Convert, write: Callable[[object], bytes]) -> Convert:

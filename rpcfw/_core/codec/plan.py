@@ -12,13 +12,14 @@ from __future__ import annotations
 import dataclasses
 import functools
 import weakref
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from typing import Any
 
 from rpcfw._core.codec.common.arrays import sending_arrays
 from rpcfw._core.codec.common.errors import MessageError
 from rpcfw._core.codec.common.functions import Buffer, Convert, Encoded, on_first_use, same, then
 from rpcfw._core.codec.common.packing import encode_revealing, encode_value
+from rpcfw._core.codec.common.requests import for_requests
 from rpcfw._core.codec.receive.explanations import explain_decoding, with_exclusion_advice
 from rpcfw._core.codec.receive.json import json_reader
 from rpcfw._core.codec.receive.msgpack import Decoders, decoders_of
@@ -43,7 +44,7 @@ from rpcfw._core.tree import (
     node_of,
     per_node,
 )
-from rpcfw._core.tree.traits import holds_secrets, is_array
+from rpcfw._core.tree.traits import holds_secrets, is_array, is_table, wire_types
 
 LARGE_BYTES = 64 * 1024
 """A bytes value of at least this size is sent without being copied into the message."""
@@ -67,6 +68,7 @@ class Plan:
         open_stream: Only set for stream items with references. Returns an encoder and a callback for one stream.
             The sender passes the callback the number of items in each sent batch, and None when the stream ends.
         is_reply: Whether the plan is for results or the items of a server stream, which lack excluded fields.
+        is_request: Whether the plan is for arguments or the items of a client stream; see `common.requests`.
     """
 
     type: Any
@@ -79,6 +81,7 @@ class Plan:
     )
     decode_unlimited: Convert | None = dataclasses.field(default=None, kw_only=True)
     is_reply: bool = dataclasses.field(default=False, kw_only=True)
+    is_request: bool = dataclasses.field(default=False, kw_only=True)
 
     @property
     def node(self) -> Node:
@@ -107,19 +110,20 @@ class Plan:
         The function returns an exact value unchanged. It reduces any other value, and passes the result to `finish`.
         It raises PlacedError for an invalid value.
         """
-        return _reducing(self.node, Reducer(), same, finish, reveal)
+        reduce = _reducing(self.node, Reducer(), same, finish, reveal)
+        return reduce
 
     def conformer(self, *, reveal: bool) -> Convert:
         """Return a function that turns the dicts, rows and subclasses in a value into their declared classes."""
         conform = then(Reducer().checker(self.node), narrower(self.node))
-        return revealing(conform) if reveal else conform
+        return sending(conform, Reducer(), reveal)
 
     def converter(self, dialect: DataDialect) -> Convert:
         """Return a function that validates the built-in data of another format. It raises ValueError."""
         # msgspec would only pass a model to the hook, so call the hook directly.
         if isinstance(self.node, Model) and not self.node.wrapped:
-            return functools.partial(dialect.hook, self.type)
-        return converter_of(self.node, dialect)
+            return self._receiving(functools.partial(dialect.hook, self.type))
+        return self._receiving(converter_of(self.node, dialect))
 
     def json_decoder(self) -> Convert:
         """Return a function that parses and validates JSON. The function raises MessageError.
@@ -128,7 +132,11 @@ class Plan:
             TypeError: The type cannot be represented in JSON.
         """
         check_representable(self.node)
-        return built(lambda: json_reader(self.node, self.encoding_error, is_arguments=False), self.node)
+        read = built(lambda: json_reader(self.node, self.encoding_error, is_arguments=False), self.node)
+        return self._receiving(read)
+
+    def _receiving(self, decode: Convert) -> Convert:
+        return receiving(decode, [self.node], self.is_request)
 
     def encoding_error(self, error: Exception, value: Any, references: Container[int] = ()) -> MessageError:
         """Convert an exception from `encode` to an error that says which part of the value cannot be serialized."""
@@ -138,6 +146,31 @@ class Plan:
         """Convert an exception from `decode` to an error that says which field of the message is invalid."""
         problem = explain_decoding(error, data, self.decode, node_of(self.read or self.type))
         return with_exclusion_advice(problem, self.node) if self.is_reply else problem
+
+
+def sending(convert: Convert, reducer: Reducer, reveal: bool) -> Convert:
+    """Wrap a step of encoding, so that it knows whether secrets keep their values and whether it is for a request."""
+    if is_for_requests(reducer, reveal):
+        convert = for_requests(convert)
+    return revealing(convert) if reveal else convert
+
+
+def receiving(decode: Convert, nodes: Sequence[Node], is_request: bool) -> Convert:
+    """Wrap a decoder, so that it knows whether it is for a request. Only tables depend on that."""
+    types = [each for node in nodes for each in (node, *wire_types(node))]
+    return for_requests(decode) if is_request and any(each.holds(is_table) for each in types) else decode
+
+
+def is_for_requests(reducer: Reducer, reveal: bool) -> bool:
+    """Return whether a plan with these options is for requests. Stored copies can reveal secrets too."""
+    return reveal and reducer.purpose is Purpose.SEND
+
+
+def writer_of(nodes: Sequence[Node], reducer: Reducer, reveal: bool) -> Callable[[object], bytes]:
+    """Return the msgpack encoder for exact or reduced values of some types."""
+    if reveal:
+        return encode_revealing
+    return encode_value
 
 
 def built(build: Callable[[], Convert], *nodes: Node) -> Convert:
@@ -197,11 +230,11 @@ def plan_of(
 ) -> Plan:
     """Return the encoder and decoder for a type. Raises TypeError if it cannot be serialized.
 
-    The options only affect the encoder. All plans of a type decode the same data.
+    All plans of a type decode the same data, but one for requests also validates the rows of tables.
 
     Args:
         declared: The type.
-        reveal: Whether secrets keep their values. Otherwise, they are masked.
+        reveal: Whether secrets keep their values. Unless `stored` is set too, the plan is then for requests.
         stored: Whether rpcfw stores or copies the value for its own use, so that serializers must not change it.
         names_members: Whether the members of untagged unions are named. The formats of Raft state and of the outbox
             store such unions without names.
@@ -212,7 +245,7 @@ def plan_of(
 @per_node
 def _plan(node: Node, reveal: bool, reducer: Reducer) -> Plan:
     def build_encoder() -> Convert:
-        write = encode_revealing if reveal else encode_value
+        write = writer_of([node], reducer, reveal)
         encode = _reducing(node, reducer, write, write, reveal)
         if node.holds(is_array):
             return sending_arrays(encode)
@@ -220,11 +253,13 @@ def _plan(node: Node, reveal: bool, reducer: Reducer) -> Plan:
 
     decoders = _decoders(node)
     encode = built(build_encoder, node)
+    is_request = is_for_requests(reducer, reveal)
     return Plan(
         node.declared,
         encode,
-        decoders.any_size,
-        decoders.small,
+        receiving(decoders.any_size, [node], is_request),
+        receiving(decoders.small, [node], is_request),
+        is_request=is_request,
         decode_unlimited=decoders.unlimited,
         is_reply=reducer.purpose is Purpose.SEND and not reveal,
     )
@@ -245,7 +280,7 @@ def reducer_for(stored: bool, names_members: bool, *, reveal: bool) -> Reducer:
 def _reducing(node: Node, reducer: Reducer, on_exact: Convert, on_reduced: Convert, reveal: bool) -> Convert:
     """Return a function that passes an exact value to `on_exact`, and reduces any other value for `on_reduced`."""
     reduce = then(reducer.checker(node), reducer.of(node), on_reduced)
-    return if_exact(reducer.expected(node), on_exact, revealing(reduce) if reveal else reduce)
+    return if_exact(reducer.expected(node), on_exact, sending(reduce, reducer, reveal))
 
 
 def binary_head(size: int) -> bytes:
@@ -279,7 +314,7 @@ def _json_encoder(node: Node) -> Convert:
 
 def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
     """Return the codec for a stream's item type. It encodes one item at a time, and decodes arrays of items."""
-    batch = plan_of(list[item])
+    batch = plan_of(list[item], reveal=reveal)
     # An item must be one buffer, but the plan of `bytes` returns a list of buffers for a large value.
     encode = encode_value if item is bytes else plan_of(item, reveal=reveal).encode
     if node_of(item).holds(is_array):
@@ -292,6 +327,7 @@ def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
         list[item],
         decode_unlimited=batch.decode_stored,
         is_reply=not reveal,
+        is_request=reveal,
     )
 
 

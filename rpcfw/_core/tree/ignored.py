@@ -1,4 +1,4 @@
-"""Rejects the exclusions, validators and serializers that would have no effect where a program has put them.
+"""Rejects the exclusions, constraints, validators and serializers that would have no effect where they are.
 
 pydantic only applies a class's decorated methods if it handles that class, and `Field(exclude=True)` only works on a
 whole field. Anywhere else, an invalid value would reach a method, or a hidden value would reach a caller.
@@ -6,14 +6,18 @@ whole field. Anywhere else, an invalid value would reach a method, or a hidden v
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Any
 
 from rpcfw._core.hints import UnresolvedAnnotation
 from rpcfw._core.hints.shape import if_loaded
-from rpcfw._core.tree.classes import config_of, decorated_methods
-from rpcfw._core.tree.nodes import Model, Node, PydanticClass, Reach, Record
-from rpcfw._core.tree.traits import serializers_of, wire_types
+from rpcfw._core.tree.classes import config_of, decorated_methods, decorators_of
+from rpcfw._core.tree.model_fields import fields_of_serializer_methods
+from rpcfw._core.tree.nodes import Model, Node, PydanticClass, Reach, Record, TypedField
+from rpcfw._core.tree.traits import is_table, serializers_of, wire_types
+from rpcfw._core.tree.unions import is_untagged
 
+_META_CONSTRAINTS = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 _TEXT_SETTINGS = ("str_min_length", "str_max_length", "str_strip_whitespace", "str_to_lower", "str_to_upper")
 
 
@@ -22,7 +26,7 @@ def check_exclusions(reply: Node) -> None:
     for root in (reply, *wire_types(reply)):
         if not root.holds(_exclusion_of):
             continue
-        for where, node in _sent_parts(root, "the result", set()):
+        for where, node in _parts(root, "the result", set(), _is_sent):
             if setting := _exclusion_of(node):
                 owners = "a pydantic model"
                 if setting == "exclude":
@@ -35,26 +39,32 @@ def check_exclusions(reply: Node) -> None:
 
 def _exclusion_of(node: Node) -> str:
     """Return "exclude" or "exclude_if" if a type's own metadata sets that, or else an empty string."""
-    infos = [note for note in node.notes if isinstance(note, if_loaded("pydantic.fields", "FieldInfo"))]
+    infos = [note for note in node.notes if isinstance(note, _field_info())]
     settings = [info.exclude for info in infos if info.exclude is not None]
     if settings and settings[-1]:
         return "exclude"
     return "exclude_if" if any(info.exclude_if for info in infos) else ""
 
 
-def _sent_parts(node: Node, where: str, seen: set[Node]) -> Iterator[tuple[str, Node]]:
-    """Yield the types in a reply, each with the name of the field that it belongs to."""
+def _is_sent(owner: Record, field: TypedField) -> bool:
+    return not field.is_excluded
+
+
+def _parts(
+    node: Node, where: str, seen: set[Node], enters: Callable[[Record, TypedField], bool]
+) -> Iterator[tuple[str, Node]]:
+    """Yield a type and those inside it, each with the name of its field. `enters` selects the fields to visit."""
     if node in seen:
         return
     seen.add(node)
     yield where, node
     if not isinstance(node, Record):
         for child in node.children:
-            yield from _sent_parts(child, where, seen)
+            yield from _parts(child, where, seen, enters)
         return
     for field in node.fields:
-        if not field.is_excluded:
-            yield from _sent_parts(field.node, f"{node.cls.__name__}.{field.attribute}", seen)
+        if enters(node, field):
+            yield from _parts(field.node, f"{node.cls.__name__}.{field.attribute}", seen, enters)
 
 
 def hidden_only_by_subclass(declared: Node, implemented: Node) -> str:
@@ -77,10 +87,7 @@ def _hidden_fields(node: Record) -> set[str]:
         hidden = {field.name for field in node.fields if field.is_excluded or serializers_of(field.node)}
     except UnresolvedAnnotation:  # an undeclared class may import its types only for type checkers
         return set()
-    for method in decorated_methods(node.cls, "Serializer").values():
-        names = getattr(method, "fields", ("*",))  # a model serializer writes all fields
-        hidden |= {field.name for field in node.fields if field.name in names or "*" in names}
-    return hidden
+    return hidden | fields_of_serializer_methods(node)
 
 
 def check_methods(declared: Node) -> None:
@@ -99,6 +106,57 @@ def check_methods(declared: Node) -> None:
                 parts = [part for child in owner.children for part in child.walk(Reach.OUTSIDE_MODELS)]
                 for node in filter(_relies_on_pydantic, parts):
                     _reject(node, _serializers_of(node))
+
+
+def check_constraints(argument: Node) -> None:
+    """Raise TypeError if an argument has a `msgspec.Meta` constraint in a part that pydantic validates."""
+    if not argument.holds(_msgspec_constraints):
+        return
+    for owner in argument.walk():
+        if not (isinstance(owner, PydanticClass) or is_untagged(owner)):
+            continue
+        for where, node in _parts(owner, "a union", set(), _is_validated_by_pydantic):
+            if constraints := _msgspec_constraints(node):
+                raise TypeError(
+                    f"Meta({constraints[0]}=...) would have no effect in {where}, because pydantic validates that; "
+                    "use pydantic.Field or annotated_types instead"
+                )
+
+
+def _is_validated_by_pydantic(owner: Record, field: TypedField) -> bool:
+    return owner.class_kind != "struct"
+
+
+def _msgspec_constraints(node: Node) -> list[str]:
+    """Return the constraints that a type's own metadata only declares with `msgspec.Meta`."""
+    metas = [note for note in node.notes if isinstance(note, if_loaded("msgspec", "Meta"))]
+    if not metas:
+        return []
+    others = [note for note in node.notes if note not in metas]
+    others += [part for note in others if isinstance(note, _field_info()) for part in note.metadata]
+    return [name for name in _META_CONSTRAINTS if _sets(metas, name) and not _sets(others, name)]
+
+
+def _sets(notes: list[object], name: str) -> bool:
+    return any(getattr(note, name, None) is not None for note in notes)
+
+
+def _field_info() -> Any:
+    return if_loaded("pydantic.fields", "FieldInfo")
+
+
+def check_tables(argument: Node) -> None:
+    """Raise TypeError if an argument has a SQLModel table with a validator in the style of pydantic 1."""
+    if not argument.holds(is_table):
+        return
+    for table in filter(is_table, argument.walk()):
+        found = decorators_of(table.cls)
+        before_roots = [name for name, each in found.root_validators.items() if each.info.mode == "before"]
+        if names := [*found.validators, *before_roots]:
+            raise TypeError(
+                f"{table.cls.__name__}.{names[0]} would have no effect in a table; declare it with field_validator or "
+                "model_validator"
+            )
 
 
 def _relies_on_pydantic(node: Node) -> bool:

@@ -139,7 +139,7 @@ class ProtoMethod:
             return
         declared = self._types[0]
         encode, decode = _whole(
-            self.descriptor.input_type, forms.of(node_of(declared)), plan_of(declared), _REQUESTS
+            self.descriptor.input_type, forms.of(node_of(declared)), plan_of(declared, reveal=True), _REQUESTS
         )
         self.encode_item = encode
         self.decode_item = decode
@@ -169,7 +169,7 @@ class ProtoMethod:
         if self.has_header:
             # The first message may carry only the other arguments, so a missing item is not an error.
             item.members[0] = dataclasses.replace(item.members[0], default=lambda: NO_ITEM)
-        plan = plan_of(spec.parameters[at].type)
+        plan = plan_of(spec.parameters[at].type, reveal=True)
         self.encode_item, self.decode_item = _last_field_codec(request, item, plan, _REQUESTS)
 
     def _build_result(self) -> None:

@@ -14,9 +14,8 @@ As for any instance that is passed to a model, pydantic runs the `after` and `wr
 step 2 again. It may also pass the value to the validators of the other members. The model validators of a strict
 pydantic dataclass also run twice if pydantic keeps all errors; see `limits.fail_fast`.
 
-A table's constraints, such as `max_length`, `FutureDate` and `EmailStr`, are only checked if the column's type also
-has one of the program's validators. Any column may be None, so `RootModel(None)` arrives as None. A model that
-extends a table without being one is an ordinary model.
+`tables` says how the columns of a table are validated. A model that extends a table without being one is an ordinary
+model.
 """
 
 from __future__ import annotations
@@ -37,6 +36,7 @@ from rpcfw._core.codec.common.errors import PlacedError, shown
 from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
 from rpcfw._core.codec.common.instances import blank
 from rpcfw._core.codec.common.marks import PREFIX, without_marks
+from rpcfw._core.codec.common.requests import in_request
 from rpcfw._core.codec.common.validators import keeping_names
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.limits.fail_fast import fails_fast, json_validator, python_validator
@@ -46,6 +46,7 @@ from rpcfw._core.codec.receive.defaults import UnsetFields
 from rpcfw._core.codec.receive.explanations import abridged, explain_conversion, explained
 from rpcfw._core.codec.receive.json_literals import exact_encoder
 from rpcfw._core.codec.receive.schema_walker import Aliases, needs_aliases
+from rpcfw._core.codec.receive.tables import request_columns, result_columns
 from rpcfw._core.codec.receive.targets import DataDialect, Placeholder, converter_of
 from rpcfw._core.custom_types import ArrayType, MessageType
 from rpcfw._core.custom_types.message_json import read_message
@@ -70,9 +71,7 @@ from rpcfw._core.tree import (
 )
 from rpcfw._core.tree.classes import reads_input
 from rpcfw._core.tree.model_fields import serializer_mode
-from rpcfw._core.tree.reader import rewritten
 from rpcfw._core.tree.traits import (
-    constrained_class,
     has_input_validator_note,
     has_note,
     is_encoded,
@@ -442,11 +441,14 @@ class _ModelInput(Walker):
             from rpcfw._core.codec.receive.columns import convert_when_saved
 
             convert_when_saved(node)
-        columns = _columns_model(node)
         # If a validator reads the raw input of the table or of an enclosing model, a Decimal column may still hold a
         # float such as 2.0. `_DEFERRED_JSON` preserves the digits of that float.
         dialect = _DEFERRED_JSON if self.dialect.is_json else self.dialect
-        validate = explained(columns, functools.partial(dialect.hook, columns.cls))
+
+        def validate(data: object) -> Any:
+            columns = request_columns(node) if in_request() else result_columns(node)
+            return _columns_validator(columns, dialect)(data)
+
         known = {key for field in node.fields for key in self.keys_of(field)}
         nullable = {key for field in node.fields if field.node.is_nullable for key in self.keys_of(field)}
 
@@ -464,34 +466,8 @@ class _ModelInput(Walker):
 
 
 @per_node
-def _columns_model(table: Model) -> Node:
-    """Return an ordinary model with the columns of a table, all of which are optional."""
-    from pydantic import ConfigDict, Field, create_model
-
-    aliases = {name: info.validation_alias for name, info in table.cls.model_fields.items()}
-    columns: dict[str, Any] = {
-        field.name: (_unconstrained(field.node), Field(None, validation_alias=aliases[field.name]))
-        for field in table.fields
-    }
-    # Accept whatever a table can have: a Decimal that is NaN, a column of any class, names in place of aliases, and
-    # names that pydantic would warn about, such as `model_dump_path`.
-    config = ConfigDict(
-        allow_inf_nan=True, arbitrary_types_allowed=True, validate_by_name=True, protected_namespaces=()
-    )
-    return node_of(create_model(table.cls.__name__, __config__=config, **columns))
-
-
-def _unconstrained(node: Node) -> object:
-    """Return the type of a column without its constraints, which the rows in a database need not meet."""
-    if plain := constrained_class(node):
-        return plain
-    # Keep a type with a validator unchanged, because the validator may be needed to read a serializer's output. Keep a
-    # type alias too, because rewriting a recursive alias would never end.
-    has_validator = has_input_validator_note(node) or has_note(node, "AfterValidator")
-    is_built_in = isinstance(node, Scalar | Union | Items | Positions | Entries) and not node.holds(Record)
-    if has_validator or is_encoded(node) or node.is_alias or not is_built_in:
-        return node.declared
-    return rewritten(node.bare, _unconstrained)
+def _columns_validator(columns: Node, dialect: DataDialect) -> Convert:
+    return explained(columns, functools.partial(dialect.hook, columns.cls))
 
 
 class _MarkedInput(_ModelInput):

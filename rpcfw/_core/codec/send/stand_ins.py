@@ -18,6 +18,7 @@ from rpcfw._core.codec.common.dumping import dump
 from rpcfw._core.codec.common.errors import PlacedError, mismatch
 from rpcfw._core.codec.common.marks import without_marks
 from rpcfw._core.codec.common.packing import data_converter
+from rpcfw._core.codec.common.requests import in_request
 from rpcfw._core.hints import UnresolvedAnnotation
 from rpcfw._core.hints.shape import REQUIRED, class_kind_of
 from rpcfw._core.tree import Custom, Model, PydanticClass, Reach, Record, node_of, per_node
@@ -75,6 +76,8 @@ def given_fields(node: Record, value: object) -> dict[str, object]:
         return {field.attribute: item for field, item in zip(node.fields, value[len(head) :], strict=False)}
     if isinstance(value, Mapping):
         given = _entries(node, value)
+        if shape.closed and node.class_kind == "struct" and in_request():
+            _reject_unknown_keys(node, value)
         # A mapping may lack all declared fields if it is empty, if its keys become extra fields, or if it only has a
         # Struct's tag.
         may_be_empty = not value or shape.allows_extra or (shape.tag and [*value] == [shape.tag[0]])
@@ -110,6 +113,15 @@ def _entries(node: Record, value: Mapping[object, object]) -> dict[str, object]:
         elif field.attribute in value and field.attribute not in names:  # a Struct's field that is renamed
             given.setdefault(field.attribute, value[field.attribute])
     return given
+
+
+def _reject_unknown_keys(struct: Record, value: Mapping[object, object]) -> None:
+    known = {key for field in struct.fields for key in (field.name, field.attribute)}
+    if struct.shape.tag:
+        known.add(struct.shape.tag[0])
+    for key in value:
+        if key not in known:
+            raise PlacedError(f"object contains unknown field `{key}`")
 
 
 def has_required_fields(node: Record) -> bool:

@@ -66,7 +66,7 @@ class BodyReader:
         self._decode_whole: Callable[[bytes], Any] | None = None
         self._whole_key = ""
         if body.whole is not None:
-            self._decode_whole = plan_of(body.whole.type).json_decoder()
+            self._decode_whole = plan_of(body.whole.type, reveal=True).json_decoder()
             self._whole_key = identifier(body.whole)
 
     def normalized(self, body: bytes, media_type: str, charset: str) -> bytes:

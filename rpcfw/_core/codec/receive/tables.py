@@ -1,0 +1,105 @@
+"""Builds the ordinary models that validate the columns of a SQLModel table, whose own constructor checks nothing.
+
+Any column may be None or absent, because the database fills in some. `RootModel(None)` therefore arrives as None.
+
+A row in a request must meet the table's constraints and pass its validators. A row in a result or in stored data need
+not, because the database may hold older values. Its constraints are only checked if the column's type also has one of
+the program's validators.
+"""
+
+from __future__ import annotations
+
+import decimal
+from collections.abc import Sized
+from typing import Any
+
+from rpcfw._core.hints.shape import REQUIRED
+from rpcfw._core.tree import Entries, Items, Model, Node, Positions, Record, Scalar, Union, node_of, per_node
+from rpcfw._core.tree.classes import decorators_of
+from rpcfw._core.tree.reader import rewritten
+from rpcfw._core.tree.traits import constrained_class, has_input_validator_note, has_note, is_encoded
+
+_VALIDATION_SETTINGS = ("allow_inf_nan", "extra", "regex_engine", "strict", "str_")
+"""The names, or their prefixes, of the settings in a table's `model_config` that apply to requests."""
+
+
+@per_node
+def result_columns(table: Model) -> Node:
+    """Return a model that only converts the columns of a table to their types."""
+    return _columns_model(table, {field.name: _unconstrained(field.node) for field in table.fields}, {}, {})
+
+
+@per_node
+def request_columns(table: Model) -> Node:
+    """Return a model that also applies the constraints, validators and settings of a table."""
+    from pydantic import field_validator, model_validator
+
+    decorators = decorators_of(table.cls)
+    # The functions are bound to the table's class, and `staticmethod` keeps them so.
+    validators: dict[str, Any] = {
+        name: field_validator(*each.info.fields, mode=each.info.mode, check_fields=False)(
+            staticmethod(each.func)
+        )
+        for name, each in decorators.field_validators.items()
+    }
+    # pydantic runs the other model validators itself, around the table's constructor.
+    for name, each in decorators.model_validators.items():
+        if each.info.mode == "before":
+            validators[name] = model_validator(mode="before")(staticmethod(each.func))
+    config = table.cls.model_config
+    settings = {name: value for name, value in config.items() if name.startswith(_VALIDATION_SETTINGS)}
+    types = {field.name: _with_usable_constraints(field.node) for field in table.fields}
+    return _columns_model(table, types, validators, settings)
+
+
+def _columns_model(
+    table: Model, types: dict[str, object], validators: dict[str, Any], settings: dict[str, object]
+) -> Node:
+    from pydantic import Field, create_model
+
+    columns: dict[str, Any] = {}
+    for field in table.fields:
+        info = table.cls.model_fields[field.name]
+        # A validator may read the default of an earlier column.
+        default = None if field.default is REQUIRED or field.factory else info.default
+        columns[field.name] = (types[field.name], Field(default, validation_alias=info.validation_alias))
+    # Accept whatever a table can have: a Decimal that is NaN, a column of any class, names in place of aliases, and
+    # names that pydantic would warn about, such as `model_dump_path`.
+    config: Any = {
+        "allow_inf_nan": True,
+        "arbitrary_types_allowed": True,
+        "validate_by_name": True,
+        "protected_namespaces": (),
+        **settings,
+    }
+    return node_of(create_model(table.cls.__name__, __config__=config, __validators__=validators, **columns))
+
+
+def _with_usable_constraints(node: Node) -> object:
+    """Return a column's type without the constraints that only describe its SQL type, such as the length of a UUID."""
+    if not node.outer_notes or node.wrapped is None:
+        return node.declared
+    return node.wrapped.annotated([note for note in node.outer_notes if _can_apply(note, node)]).declared
+
+
+def _can_apply(note: object, node: Node) -> bool:
+    """Return whether pydantic can apply a constraint to a type. It would raise TypeError for each value otherwise."""
+    classes = [constrained_class(member) or member.cls for member in node.members]
+    if getattr(note, "max_length", None) is not None:
+        return all(cls is object or issubclass(cls, Sized) for cls in classes)
+    if any(getattr(note, name, None) is not None for name in ("max_digits", "decimal_places")):
+        return all(cls is decimal.Decimal for cls in classes)
+    return True
+
+
+def _unconstrained(node: Node) -> object:
+    """Return the type of a column without its constraints, which the rows in a database need not meet."""
+    if plain := constrained_class(node):
+        return plain
+    # Keep a type with a validator unchanged, because the validator may be needed to read a serializer's output. Keep a
+    # type alias too, because rewriting a recursive alias would never end.
+    has_validator = has_input_validator_note(node) or has_note(node, "AfterValidator")
+    is_built_in = isinstance(node, Scalar | Union | Items | Positions | Entries) and not node.holds(Record)
+    if has_validator or is_encoded(node) or node.is_alias or not is_built_in:
+        return node.declared
+    return rewritten(node.bare, _unconstrained)

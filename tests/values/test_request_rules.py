@@ -1,0 +1,321 @@
+"""The rules that only apply to requests: the unknown keys of a closed class, and the constraints of a table."""
+
+import dataclasses
+import enum
+import uuid
+from collections.abc import AsyncIterator
+from typing import Annotated
+
+import httpx
+import msgspec
+import pydantic
+import pytest
+import sqlmodel
+from pydantic import AliasChoices, AliasPath, BaseModel, Field, create_model
+
+import rpcfw
+from rpcfw._core.codec import plan_of
+from rpcfw._core.codec.plan import json_encoder
+from rpcfw.grpc import Grpc
+from rpcfw.http import Http
+from tests.protocols.mcp import raw as mcp
+
+SCHEMES = ["tcp", "grpc"]
+
+
+def service_of(declared):
+    @rpcfw.service("tests.Values")
+    class Values:
+        def __init__(self):
+            self.received = []
+            self.result = None
+
+        async def take(self, value: declared) -> None:
+            self.received.append(value)
+
+        async def upload(self, values: AsyncIterator[declared]) -> None:
+            self.received += [value async for value in values]
+
+        async def give(self) -> declared:
+            return self.result
+
+    return Values()
+
+
+async def stream(value):
+    yield value
+
+
+async def received(declared, value, scheme, method="take"):
+    service = service_of(declared)
+    async with (
+        rpcfw.serve(service, protocols=[Grpc()]) as server,
+        rpcfw.connect(f"{scheme}://127.0.0.1:{server.endpoint.port}") as client,
+    ):
+        await getattr(client.stub(type(service)), method)(stream(value) if method == "upload" else value)
+    return service.received[0]
+
+
+# Closed classes
+
+
+class Cleanup(BaseModel, extra="forbid"):
+    table: str
+    dry_run: bool = False
+
+
+@pydantic.dataclasses.dataclass(config={"extra": "forbid"})
+class CleanupDataclass:
+    table: str
+    dry_run: bool = False
+
+
+class CleanupStruct(msgspec.Struct, forbid_unknown_fields=True, tag=True, rename="camel"):
+    table: str
+    dry_run: bool = False
+
+
+@dataclasses.dataclass
+class OpenCleanup:
+    table: str
+    dry_run: bool = False
+
+
+MISSPELLED = {"table": "orders", "dryrun": True}
+CLOSED = [
+    (Cleanup, MISSPELLED),
+    (CleanupDataclass, MISSPELLED),
+    (CleanupStruct, MISSPELLED),
+    (list[Cleanup], [MISSPELLED]),
+    (create_model("Job", step=Cleanup | None), {"step": MISSPELLED}),
+    (dataclasses.make_dataclass("Job", [("step", CleanupStruct)]), {"step": MISSPELLED}),
+    (create_model("Job", step=OpenCleanup, __config__={"extra": "forbid"}), {"step": MISSPELLED}),
+]
+
+
+@pytest.mark.parametrize("method", ["take", "upload"])
+@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize(("declared", "value"), CLOSED)
+async def test_a_closed_class_rejects_an_unknown_key(declared, value, scheme, method):
+    with pytest.raises(rpcfw.RpcError, match="dryrun") as raised:
+        await received(declared, value, scheme, method)
+    assert raised.value.code is rpcfw.Code.INVALID_ARGUMENT
+
+
+@pytest.mark.parametrize(("declared", "value"), CLOSED)
+def test_results_and_stored_copies_lose_the_key(declared, value):
+    stored = plan_of(declared, reveal=True, stored=True)
+    for encode in (plan_of(declared).encode, json_encoder(declared), stored.encode):
+        assert b"dryrun" not in encode(value)
+
+
+class Event(BaseModel, extra="forbid"):
+    user_id: int = Field(validation_alias=AliasChoices("uid", AliasPath("user", "id")))
+
+
+class Renaming(Cleanup):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return {key.replace("dryrun", "dry_run"): part for key, part in data.items()}
+
+
+class Note(BaseModel):
+    table: str
+    dryrun: bool
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize(
+    ("declared", "value", "expected"),
+    [
+        (Event, {"user": {"id": 7}}, Event(uid=7)),
+        (Event, {"uid": 7}, Event(uid=7)),
+        (Event, {"user_id": 7}, Event(uid=7)),
+        (Renaming, MISSPELLED, Renaming(table="orders", dry_run=True)),
+        (Cleanup | Note, MISSPELLED, Note(**MISSPELLED)),
+        (Cleanup, Note(**MISSPELLED), Cleanup(table="orders")),
+        (OpenCleanup, MISSPELLED, OpenCleanup("orders")),
+        (create_model("Job", step=OpenCleanup), {"step": MISSPELLED}, None),
+        (CleanupStruct, {"type": "CleanupStruct", "table": "a", "dryRun": True}, CleanupStruct("a", True)),
+        (CleanupStruct, {"table": "a", "dry_run": True}, CleanupStruct("a", True)),
+    ],
+)
+async def test_a_key_that_the_class_accepts_passes(declared, value, expected, scheme):
+    assert await received(declared, value, scheme) == (expected or declared(**value))
+
+
+@pytest.mark.parametrize("value", [{"user": {"id": 7}, "usr": 1}, {"uid": 7, "user": {"name": "a"}}])
+async def test_an_alias_path_only_excuses_the_key_that_it_reads(value):
+    with pytest.raises(pydantic.ValidationError):
+        Event.model_validate(value)
+    with pytest.raises(rpcfw.RpcError, match="Extra inputs"):
+        await received(Event, value, "tcp")
+
+
+# Tables
+
+
+class Table(sqlmodel.SQLModel):
+    metadata = sqlmodel.MetaData()
+
+
+class Kind(enum.Enum):
+    CARD = "card"
+
+
+class Payment(Table, table=True):
+    model_config = {"str_strip_whitespace": True}
+
+    id: int = sqlmodel.Field(primary_key=True, gt=0)
+    cents: int = sqlmodel.Field(gt=0)
+    currency: str = sqlmodel.Field("EUR", max_length=3)
+    email: pydantic.EmailStr | None = None
+    note: str = sqlmodel.Field("", min_length=1)
+    code: Annotated[str, pydantic.AfterValidator(lambda code: code + "!")] = ""
+    # These only describe the columns. pydantic cannot apply them to such values.
+    rate: float | None = sqlmodel.Field(None, max_digits=5, decimal_places=2)
+    token: uuid.UUID | None = sqlmodel.Field(None, max_length=36)
+    kind: Kind = sqlmodel.Field(Kind.CARD, max_length=8)
+
+    @pydantic.field_validator("cents")
+    @classmethod
+    def not_unlucky(cls, cents: int) -> int:
+        assert cls is Payment
+        if cents == 13:
+            raise ValueError("is unlucky")
+        return cents
+
+    @pydantic.field_validator("note")
+    @classmethod
+    def with_currency(cls, note: str, info: pydantic.ValidationInfo) -> str:
+        return f"{note} {info.data['currency']}"
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def not_a_test(cls, data):
+        if data.get("currency") == "XTS":
+            raise ValueError("currency is for tests")
+        return data
+
+
+INVALID = [
+    ("cents", -500),
+    ("cents", 13),
+    ("currency", "EURO"),
+    ("currency", "XTS"),
+    ("email", "nobody"),
+]
+
+
+@pytest.mark.parametrize("method", ["take", "upload"])
+@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize(("name", "value"), INVALID)
+async def test_an_invalid_row_is_rejected(name, value, scheme, method):
+    with pytest.raises(rpcfw.RpcError, match=name) as raised:
+        await received(Payment, Payment(**{"cents": 1, name: value}), scheme, method)
+    assert raised.value.code is rpcfw.Code.INVALID_ARGUMENT
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+async def test_a_nested_row_is_validated(scheme):
+    model = create_model("Batch", rows=list[Payment])
+    holder = dataclasses.make_dataclass("Holder", [("row", Payment | None)])
+    for value in (model(rows=[Payment(cents=-1)]), holder(Payment(cents=-1))):
+        with pytest.raises(rpcfw.RpcError, match="greater than 0"):
+            await received(type(value), value, scheme)
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+async def test_a_loaded_row_is_validated_although_no_column_is_set(scheme):
+    row = Payment(cents=-1)
+    row.__pydantic_fields_set__.clear()
+    with pytest.raises(rpcfw.RpcError, match="greater than 0"):
+        await received(Payment, row, scheme)
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+async def test_a_new_row_arrives_without_its_id_and_each_validator_runs_once(scheme):
+    token = uuid.uuid4()
+    sent = Payment(cents=5, note=" tea ", code="a", rate=1.5, token=token, kind=Kind.CARD)
+    row = await received(Payment, sent, scheme)
+    assert (row.id, row.cents, row.note, row.code) == (None, 5, "tea EUR", "a!")
+    assert (row.rate, row.token, row.kind) == (1.5, token, Kind.CARD)
+    assert (await received(Payment, Payment(cents=5), scheme)).note == ""  # a default is not validated
+
+
+async def test_json_requests_are_validated():
+    service = service_of(Payment)
+    path, body, headers = mcp.tool_call("tests.Values.take", {"value": {"cents": -1}})
+    async with (
+        rpcfw.serve(service, protocols=[Http(), mcp.EveryMethod()]) as server,
+        httpx.AsyncClient(base_url=f"http://127.0.0.1:{server.endpoint.port}", verify=False) as web,
+    ):
+        replies = [
+            await web.post("/tests.Values/take", json={"value": {"cents": -1}}),
+            await web.post(
+                "/tests.Values/upload",
+                content=b'{"cents": -1}\n',
+                headers={"content-type": "application/x-ndjson"},
+            ),
+            await web.post(path, content=body, headers=headers),
+        ]
+        assert (await web.post("/tests.Values/take", json={"value": {"cents": 1}})).is_success
+    assert [reply.text for reply in replies if "greater than 0" not in reply.text] == []
+    assert [row.cents for row in service.received] == [1]
+
+
+async def test_a_stream_that_is_sent_as_an_array_is_validated():
+    class Fee(Table, table=True):
+        cents: int = sqlmodel.Field(primary_key=True, gt=0)
+
+    async with (
+        rpcfw.serve(service_of(Fee), protocols=[Http()]) as server,
+        httpx.AsyncClient(verify=False) as web,
+    ):
+        reply = await web.post(
+            f"http://127.0.0.1:{server.endpoint.port}/tests.Values/upload", json=[{"cents": -1}]
+        )
+    assert "greater than 0" in reply.text
+
+
+async def test_a_route_with_a_row_as_its_body_is_validated():
+    @rpcfw.service
+    class Payments:
+        @rpcfw.http.post("/payments")
+        async def pay(self, payment: Payment) -> None: ...
+
+    async with rpcfw.serve(Payments(), protocols=[Http()]) as server, httpx.AsyncClient(verify=False) as web:
+        reply = await web.post(f"http://127.0.0.1:{server.endpoint.port}/payments", json={"cents": -1})
+    assert reply.is_client_error
+    assert "greater than 0" in reply.text
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+async def test_an_invalid_row_can_be_returned(scheme):
+    service = service_of(Payment)
+    service.result = Payment(id=1, cents=-500, currency="XTS")
+    async with (
+        rpcfw.serve(service, protocols=[Grpc()]) as server,
+        rpcfw.connect(f"{scheme}://127.0.0.1:{server.endpoint.port}") as client,
+    ):
+        assert (await client.stub(type(service)).give()).cents == -500
+
+
+def test_an_invalid_row_that_was_stored_can_be_read():
+    for stored in (False, True):
+        plan = plan_of(Payment, reveal=True, stored=stored)
+        assert plan.decode_stored(plan.encode(Payment(cents=-500))).cents == -500
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic V1 style")
+def test_a_table_with_a_deprecated_validator_cannot_be_an_argument():
+    class Old(Table, table=True):
+        id: int = sqlmodel.Field(primary_key=True)
+
+        @pydantic.validator("id")
+        def positive(cls, value):
+            return value
+
+    with pytest.raises(rpcfw.InterfaceError, match=r"Old\.positive .* field_validator"):
+        rpcfw.serve(service_of(Old))
