@@ -30,6 +30,7 @@ from rpcfw._core.codec.send.explanations import explain_encoding
 from rpcfw._core.codec.send.json import check_custom_types, check_representable, json_writer
 from rpcfw._core.codec.send.msgpack import Purpose, Reducer
 from rpcfw._core.codec.send.stand_ins import revealing
+from rpcfw._core.codec.send.strays import reply_encoder, strays_checker
 from rpcfw._core.tree import (
     Anything,
     Choice,
@@ -111,7 +112,7 @@ class Plan:
         It raises PlacedError for an invalid value.
         """
         reduce = _reducing(self.node, Reducer(), same, finish, reveal)
-        return reduce
+        return reduce if reveal else then(strays_checker(self.node), reduce)
 
     def conformer(self, *, reveal: bool) -> Convert:
         """Return a function that turns the dicts, rows and subclasses in a value into their declared classes."""
@@ -170,7 +171,7 @@ def writer_of(nodes: Sequence[Node], reducer: Reducer, reveal: bool) -> Callable
     """Return the msgpack encoder for exact or reduced values of some types."""
     if reveal:
         return encode_revealing
-    return encode_value
+    return reply_encoder(nodes) if reducer.purpose is Purpose.SEND else encode_value
 
 
 def built(build: Callable[[], Convert], *nodes: Node) -> Convert:

@@ -8,8 +8,19 @@ a value. The caller then passes the whole model to msgspec, which alone defines 
 typedef struct {
     char *start;
     size_t size, room;
-    PyObject *known; /* {class: (names, marked names, is simple, is nested)} */
+    PyObject *known; /* {class: (names, marked names, is simple, is nested, are plain)} */
+    int checks_plain; /* whether a plain field must not hold a model; see rpcfw/_core/codec/send/strays.py */
 } Output;
+
+/* Return whether a value is a string, a number or another built-in object that contains nothing. */
+static inline int is_built_in_scalar(PyObject *value) {
+    return !(Py_TYPE(value)->tp_flags & (Py_TPFLAGS_HEAPTYPE | Py_TPFLAGS_HAVE_GC));
+}
+
+/* Return whether the field at `place` is plain, given the entry of its model in the table of known classes. */
+static inline int is_plain_field(PyObject *known, Py_ssize_t place) {
+    return PyBytes_AS_STRING(PyTuple_GET_ITEM(known, 4))[place];
+}
 
 /* Write `head`, then `number` in `width` bytes, and leave room for `more` bytes. */
 static inline int put(Output *out, unsigned head, uint64_t number, int width, size_t more) {
@@ -59,7 +70,7 @@ static inline int has_name(PyObject *set, PyObject *name) {
     return PySet_Contains(set, name);
 }
 
-static int put_value(Output *out, PyObject *value, int depth);
+static int put_value(Output *out, PyObject *value, int is_plain, int depth);
 
 static int put_model(Output *out, PyObject *model, int depth) {
     PyObject *name, *value, *known = PyDict_GetItemWithError(out->known, (PyObject *)Py_TYPE(model));
@@ -72,14 +83,14 @@ static int put_model(Output *out, PyObject *model, int depth) {
     for (Py_ssize_t i = 0; fits && i < count; i++) {
         int is_set = has_name(given, PyTuple_GET_ITEM(names, i));
         fits = is_set >= 0 && PyDict_Next(fields, &at, &name, &value) && name == PyTuple_GET_ITEM(names, i) &&
-               put_text(out, name, !is_set) && put_value(out, value, depth);
+               put_text(out, name, !is_set) && put_value(out, value, out->checks_plain && is_plain_field(known, i), depth);
     }
     Py_XDECREF(given);
     Py_XDECREF(fields);
     return fits;
 }
 
-static int put_value(Output *out, PyObject *value, int depth) {
+static int put_value(Output *out, PyObject *value, int is_plain, int depth) {
     if (PyUnicode_CheckExact(value)) return put_text(out, value, 0);
     if (PyLong_CheckExact(value)) {
         int overflow;
@@ -98,19 +109,20 @@ static int put_value(Output *out, PyObject *value, int depth) {
     }
     if (value == Py_None || PyBool_Check(value)) return put(out, value == Py_None ? 0xC0 : 0xC2 + (value == Py_True), 0, 0, 0);
     if (depth > 16) return 0;
+    if (is_plain && !PyList_CheckExact(value)) return 0;
     Py_INCREF(value); /* a finalizer may change the containing object */
     int is_list = PyList_CheckExact(value);
     Py_ssize_t count = is_list ? PyList_GET_SIZE(value) : 0;
     int fits = is_list ? put_size(out, 0x90, 0xDC, (uint64_t)count) : put_model(out, value, depth + 1);
     for (Py_ssize_t i = 0; fits && i < count; i++)
-        fits = PyList_GET_SIZE(value) == count && put_value(out, PyList_GET_ITEM(value, i), depth + 1);
+        fits = PyList_GET_SIZE(value) == count && put_value(out, PyList_GET_ITEM(value, i), is_plain, depth + 1);
     Py_DECREF(value);
     return fits;
 }
 
 /* Return a model as a `msgspec.Raw`. Returns NULL without an exception if msgspec must encode it. */
-static PyObject *as_raw(PyObject *model, PyObject *known, PyObject *raw) {
-    Output out = {.known = known};
+static PyObject *as_raw(PyObject *model, PyObject *known, PyObject *raw, PyObject *plain) {
+    Output out = {.known = known, .checks_plain = plain != Py_None};
     PyObject *data = put_model(&out, model, 0) ? PyBytes_FromStringAndSize(out.start, (Py_ssize_t)out.size) : NULL;
     PyMem_Free(out.start);
     if (data == NULL && PyErr_ExceptionMatches(PyExc_Exception)) PyErr_Clear();

@@ -35,6 +35,7 @@ from rpcfw._core.tree.nodes import (
     Record,
     Reference,
     Union,
+    Unsupported,
     per_node,
 )
 
@@ -193,6 +194,20 @@ def constrained_class(node: Node) -> type | None:
     return {"date": datetime.date, "datetime": datetime.datetime}.get(
         _FOREIGN_KINDS.get(node.cls.__name__, "")
     )
+
+
+@per_node
+def is_plain(node: Node) -> bool:
+    """Return whether a type only consists of scalars and collections of them, which are sent without a serializer."""
+    return not node.holds(_is_not_plain, Reach.OUTSIDE_CLASSES)
+
+
+def _is_not_plain(node: Node) -> bool:
+    if serializers_of(node) or has_encoding(node) or is_secret(node) or is_iterable(node):
+        return True
+    if isinstance(node, Foreign):
+        return not foreign_kind(node.cls)
+    return isinstance(node, Anything | Record | Custom | Reference | Unsupported)
 
 
 def is_open(node: Node) -> bool:

@@ -58,7 +58,9 @@ from rpcfw._core.codec.send.records import fields_reader, record_writer, without
 from rpcfw._core.codec.send.rows import page_converter, rows_converter
 from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import given_fields
+from rpcfw._core.codec.send.strays import strays_checker
 from rpcfw._core.codec.send.undeclared import (
+    WITHOUT_MESSAGES,
     MessageReplacer,
     fill_on_first_use,
     is_untyped,
@@ -73,6 +75,7 @@ from rpcfw._core.tree import (
     Choice,
     Custom,
     Entries,
+    Foreign,
     Items,
     Model,
     Node,
@@ -92,6 +95,7 @@ from rpcfw._core.tree.traits import (
     has_excluded_fields,
     holds_messages,
     is_encoded,
+    is_plain,
     is_pydantic_class_or_list,
     is_secret,
     is_table,
@@ -209,7 +213,7 @@ def _pydantic_writer(node: Node) -> Convert:
     to_json = adapter_of(node).serializer.to_json
     if node.holds(is_untyped):
         to_json = _loading_rows(to_json)
-    fix = on_first_use(lambda: writable_maker(node, fixes_scalars=True))
+    fix = _writable(node, fixes_scalars=True)
     options: dict[str, Any] = {"fallback": fallback} if fallback else {}
     write: Convert = functools.partial(to_json, by_alias=True, **options)
 
@@ -225,7 +229,7 @@ def _pydantic_writer(node: Node) -> Convert:
         return _conforming(node, expectation(node, _ExactClasses(checks_scalars=True)), fix, write)
     # `warnings="error"` has a fixed overhead, so a short, exact value goes directly to `write`. For other values,
     # `write_any` only tests the classes of the objects, and `write_or_fix` lets pydantic find wrong scalars.
-    conform = on_first_use(lambda: writable_maker(node))
+    conform = _writable(node, fixes_scalars=False)
     classes = _ExactClasses(
         checks_scalars=False,
         accepts_subclasses=not node.holds(_may_reveal_subclass),
@@ -237,6 +241,11 @@ def _pydantic_writer(node: Node) -> Convert:
     )
 
 
+def _writable(node: Node, *, fixes_scalars: bool) -> Convert:
+    """Return a function that prepares a value that is not exact for pydantic, which would write any stray in it."""
+    return on_first_use(lambda: then(writable_maker(node, fixes_scalars=fixes_scalars), strays_checker(node)))
+
+
 def with_options(to_json: Callable[..., bytes], **options: bool) -> Convert:
     """Wrap the `to_json` of a pydantic serializer, to write a result with options such as `exclude_none`."""
     write = functools.partial(to_json, by_alias=True, fallback=_pydantic_fallback, **options)
@@ -246,7 +255,7 @@ def with_options(to_json: Callable[..., bytes], **options: bool) -> Convert:
 def writer_with_options(node: Node, **options: bool) -> Convert:
     """Return a function that converts a value to a pydantic class or a list of one, and writes it `with_options`."""
     expected = expectation(node, _ExactClasses(checks_scalars=True))
-    fix = on_first_use(lambda: writable_maker(node, fixes_scalars=True))
+    fix = _writable(node, fixes_scalars=True)
     return _conforming(node, expected, fix, with_options(adapter_of(node).serializer.to_json, **options))
 
 
@@ -314,6 +323,12 @@ def _may_reveal_subclass(node: Node) -> bool:
     return len(hooks) > 1 or node.shape.allows_extra or bool(node.cls.model_config.get("json_encoders"))
 
 
+def _may_hide_stray(node: Node) -> bool:
+    """Return whether pydantic may write any object for a scalar type without a warning, as it does for a Literal."""
+    is_literal = isinstance(node, Choice) and node.is_literal
+    return is_literal or (isinstance(node, Foreign) and is_plain(node))
+
+
 @dataclasses.dataclass(frozen=True)
 class _ExactClasses(Policy):
     """Expects that the objects that pydantic writes have exactly their declared classes.
@@ -334,7 +349,7 @@ class _ExactClasses(Policy):
         if any(isinstance(member, Anything) for member in node.members):
             return True
         has_scalars = self.checks_scalars and (node.holds(Scalar) or node.holds(Choice))
-        return not (has_scalars or node.holds(Record) or node.holds(is_secret))
+        return not (has_scalars or any(map(node.holds, (Record, is_secret, _may_hide_stray))))
 
     def is_stored(self, node: Record) -> bool:
         # True makes the test look up every field in `__dict__`. A table needs that, because a column that is not loaded
@@ -344,6 +359,9 @@ class _ExactClasses(Policy):
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
         super().fill(rules, node, builder)
+        if isinstance(node, Foreign) and _may_hide_stray(node):  # its values need not be instances of it
+            rules |= dict.fromkeys(SCALARS)
+            rules[OTHER_CLASSES] = functools.partial(is_exact, WITHOUT_MESSAGES)
         if self.requires_short_lists and isinstance(node, Items):
             rules[list] = (FEW_ITEMS, builder.of(node.item, self))
         if self.accepts_subclasses and isinstance(node, Model):

@@ -56,6 +56,7 @@ from rpcfw._core.codec.send.records import (
 from rpcfw._core.codec.send.rows import rows_converter
 from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import given_fields, is_revealing
+from rpcfw._core.codec.send.strays import strays_checker
 from rpcfw._core.custom_types import ArrayType
 from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree import (
@@ -527,9 +528,13 @@ class Reducer(Walker, Policy):
         if node.holds(has_excluded_fields):
             pack = self._with_excluded(node, pack, fields if has_model_serializer else serialized_by_pydantic)
 
+        check = strays_checker(node) if self.purpose is Purpose.SEND else same
+
         def reduce(value: Any) -> object:
             if needs_conforming or not isinstance(value, node.cls):
                 value = instance_maker(node)(value)
+            if not is_revealing():
+                check(value)
             packed = pack(value)
             if has_model_serializer:
                 return packed if is_root else with_marks(value, packed)

@@ -180,26 +180,26 @@ def _expected_without_messages(node: Node) -> Expected:
     return expectation(node, _WithoutMessages())
 
 
-def _rule_without_messages(cls: type) -> Rule:
+def rule_without_messages(cls: type) -> Rule:
     """Return a rule that an instance only passes if it neither is nor contains a message."""
     if base := collection_base(cls):
-        return (VALUES if base is dict else ITEMS), _WITHOUT_MESSAGES
+        return (VALUES if base is dict else ITEMS), WITHOUT_MESSAGES
     if issubclass(cls, dict | list | tuple | set | frozenset) or class_kind_of(cls):
         return never
     if issubclass(cls, str | bytes | bytearray | memoryview) or not issubclass(cls, Collection):
         return None
     # Another collection, such as a deque, may take the place of a `list[Any]` or a `dict[str, Any]`.
     if issubclass(cls, Mapping):
-        return lambda value: is_exact(_WITHOUT_MESSAGES, list(value.values()))
-    return (ITEMS, _WITHOUT_MESSAGES) if built_in_converter(cls) is list else never
+        return lambda value: is_exact(WITHOUT_MESSAGES, list(value.values()))
+    return (ITEMS, WITHOUT_MESSAGES) if built_in_converter(cls) is list else never
 
 
 def _is_untyped_set(node: Node) -> bool:
     return node.cls in SETS and node.holds(is_untyped)
 
 
-_WITHOUT_MESSAGES: Rules = {}
-fill_on_first_use(_WITHOUT_MESSAGES, _rule_without_messages)
+WITHOUT_MESSAGES: Rules = {}
+fill_on_first_use(WITHOUT_MESSAGES, rule_without_messages)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -214,7 +214,7 @@ class _WithoutMessages(Policy):
         if node.holds(_is_untyped_set):
             return
         if not node.holds(Record) or len(node.members) > 1:
-            fill_on_first_use(rules, _rule_without_messages)
+            fill_on_first_use(rules, rule_without_messages)
         elif isinstance(node, Record) and node.class_kind != "typed dict":
             # Unlike the default rule, this one covers excluded and extra fields.
             attributes: list[tuple[str, Rules | None]] = []
@@ -222,7 +222,7 @@ class _WithoutMessages(Policy):
             untyped = [field for field in node.fields if not self.is_open(field.node)]
             attributes += [(sys.intern(field.attribute), builder.of(field.node, self)) for field in untyped]
             if is_untyped(node):
-                attributes.append(("__pydantic_extra__", _WITHOUT_MESSAGES))
+                attributes.append(("__pydantic_extra__", WITHOUT_MESSAGES))
         else:
             super().fill(rules, node, builder)
 
