@@ -857,7 +857,7 @@ async def test_json_text_keeps_the_tags_of_a_union_and_the_values_of_factories()
             assert [each.model_dump() for each in await stub.give()] == [each.model_dump() for each in sent]
 
 
-async def test_grpc_reports_a_serializers_int_for_a_float_that_a_validator_reads():
+async def test_grpc_rejects_a_serializers_int_for_a_float_that_a_validator_reads():
     share = Annotated[
         float,
         pydantic.PlainSerializer(lambda value: int(value * 100)),
@@ -869,9 +869,21 @@ async def test_grpc_reports_a_serializers_int_for_a_float_that_a_validator_reads
             await stubs["grpc"].take(0.5)
     assert received == [0.5]
     model = pydantic.create_model("Share", share=(share, ...))
-    async with serving(model) as (stubs, _, _):
-        with pytest.warns(RuntimeWarning, match="serializer's int"):
+    async with serving(model) as (stubs, _, received):
+        with pytest.raises(rpcfw.RpcError, match="serializer's int"):
             await stubs["grpc"].take(model(share=0.5))
+    assert received == []
+
+
+async def test_grpc_sends_a_float_that_a_validator_reads():
+    size = Annotated[float, pydantic.BeforeValidator(abs)]
+    as_float = pydantic.PlainSerializer(lambda value: float(round(value)))
+    model = pydantic.create_model("Size", size=Annotated[size, as_float])
+    only_in_json = Annotated[size, pydantic.PlainSerializer(round, when_used="json")]
+    for declared, value in [(model, model(size=2.0)), (only_in_json, 2.5)]:
+        async with serving(declared) as (stubs, _, received):
+            await stubs["grpc"].take(value)
+        assert received == [value]
 
 
 @dataclasses.dataclass

@@ -10,7 +10,7 @@ scalars that msgspec or pydantic validates separately. In plain data, the name o
 A serializer's output is rejected in these cases:
 
 - The field's protobuf type cannot hold it.
-- It is an `int` for a `float` whose validator reads the input. A model sends it as a `float`, with a warning.
+- It is an `int` for a `float` whose validator reads the input.
 - It is text for `bytes`, either outside a model, or in a model with a validator that reads the text.
 """
 
@@ -24,7 +24,6 @@ import decimal
 import functools
 import operator
 import struct
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -467,7 +466,7 @@ def _plain_writer(form: Form) -> Convert | None:
         if form.kind == "text":
             return _only_text
         if form.kind == "float":
-            return functools.partial(_only_float, form.is_in_model)
+            return _only_float
     # The data may not be text yet. For example, a serializer may have returned a number for a Decimal.
     if form.kind == "text":
         convert = functools.partial(msgspec.convert, type=form.cls, strict=not form.is_lax)
@@ -516,17 +515,13 @@ def _only_text(value: Any) -> str:
     return value
 
 
-def _only_float(is_in_model: bool, value: Any) -> Any:
-    """Report a serializer's integer, because the validator that reads it would receive a float."""
+def _only_float(value: Any) -> Any:
+    """Reject a serializer's integer, because the validator that reads it would receive a float."""
     if type(value) is int:
-        problem = (
+        raise TypeError(
             "protobuf sends a serializer's int as a float, so the field's validator receives another type; return a "
-            'float, or add when_used="json" to the serializer'
+            'float or, outside a pydantic model, add when_used="json" to the serializer'
         )
-        if not is_in_model:
-            raise TypeError(problem)
-        # This is only a warning, because most validators accept a float.
-        warnings.warn(problem, RuntimeWarning, stacklevel=1)
     return not_none(value)
 
 

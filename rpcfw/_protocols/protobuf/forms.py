@@ -79,7 +79,6 @@ class Form:
             such as "base64".
         has_unknown_format: Whether a scalar is written by a serializer, and the model's settings do not say how to read
             it. Text for a bytes field is then rejected, because it could be hex, base64 or anything else.
-        is_in_model: Whether a scalar is part of a pydantic model.
         is_table: Whether a record is a SQLModel table, whose columns may all be None or absent.
         is_recursive: Whether the values have a declared type, but are sent untyped because it is a recursive alias.
         declared: The class of a record, with its type arguments.
@@ -97,7 +96,6 @@ class Form:
     is_lax: bool = False
     text_encoding: str = "utf8"
     has_unknown_format: bool = False
-    is_in_model: bool = False
     is_table: bool = False
     is_recursive: bool = False
     declared: object = None
@@ -431,7 +429,6 @@ def _scalar(node: Scalar, context: _Context) -> Form:
         needs_validation=node.cls in (bytearray, memoryview),
         text_encoding=context.text_encoding,
         has_unknown_format=context.has_unknown_format,
-        is_in_model=context.is_in_model,
     )
 
 
