@@ -32,8 +32,11 @@ from rpcfw._core.codec.send.exact import (
 from rpcfw._core.codec.send.undeclared import WITHOUT_MESSAGES, fill_on_first_use, rule_without_messages
 from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree import Anything, Custom, Model, Node, Record, TypedField, Union, per_node
+from rpcfw._core.tree.built_ins import SCALARS
 from rpcfw._core.tree.model_fields import fields_of_serializer_methods, has_unset_default
 from rpcfw._core.tree.traits import has_serializers, is_encoded, is_iterable, is_plain, serializers_of
+
+_SCALAR_CLASSES = frozenset({*SCALARS, type(None)})
 
 
 @per_node
@@ -52,11 +55,20 @@ def strays_checker(node: Node) -> Convert:
 
 def reply_encoder(nodes: Sequence[Node]) -> Callable[[object], bytes]:
     """Return the msgpack encoder for a reply with values of some types."""
-    return (
-        _encode_checking_models
-        if any(node.holds(_may_be_model) for node in nodes)
-        else _encode_without_models
-    )
+    if any(node.holds(_may_be_model) for node in nodes):
+        return _encode_checking_models
+    return _encode_without_models
+
+
+def _model_checker(model: Model) -> Convert:
+    """Return a `strays_checker` with a shortcut for flat models, which matters without the C extension."""
+    check = strays_checker(model)
+
+    def check_unless_flat(value: object) -> object:
+        is_flat = _SCALAR_CLASSES.issuperset(map(type, value.__dict__.values()))
+        return value if is_flat else check(value)
+
+    return check_unless_flat
 
 
 def _may_be_model(node: Node) -> bool:
@@ -69,9 +81,8 @@ def _pack_unless_model(value: object) -> object:
 
 
 def _reject_records(value: object) -> None:
-    if class_kind_of(type(value)) and not isinstance(
-        value, tuple | enum.Enum
-    ):  # a named tuple counts as a tuple
+    # A named tuple counts as a tuple.
+    if class_kind_of(type(value)) and not isinstance(value, tuple | enum.Enum):
         raise PlacedError(
             f"the declared type has no fields, but got {type(value).__name__}; assign one of its attributes instead"
         )
@@ -135,5 +146,5 @@ def _is_searched(owner: Record, field: TypedField) -> bool:
 
 
 _STRAYS = _Strays()
-_encode_checking_models = checking_encoder(ModelCheck(strays_checker, WITHOUT_MESSAGES))
+_encode_checking_models = checking_encoder(ModelCheck(_model_checker, WITHOUT_MESSAGES))
 _encode_without_models = msgspec.msgpack.Encoder(enc_hook=_pack_unless_model).encode
