@@ -110,10 +110,17 @@ class Hero(sqlmodel.SQLModel, table=True):
     key: pydantic.UUID4
 
 
-async def test_a_row_that_predates_the_constraints_of_its_table_arrives():
+async def test_a_row_that_predates_the_constraints_of_its_table_is_only_valid_as_a_result():
     columns = {"name": "Grace", "age": 0, "tags": [0], "due": datetime.date(2000, 1, 2), "key": ID}
-    for hero in await arrivals_of(Hero(**columns)):
-        assert {name: getattr(hero, name) for name in columns} == columns
+    async with serving(Hero, Hero(**columns)) as (stubs, web, received):
+        for stub in stubs.values():
+            hero = await stub.give()
+            assert {name: getattr(hero, name) for name in columns} == columns
+            with pytest.raises(rpcfw.RpcError, match="at most 3 characters"):
+                await stub.take(hero)
+        data = (await web.post("/Values/give")).raise_for_status().json()
+        assert (await web.post("/Values/take", json={"value": data})).is_client_error
+    assert received == []
 
 
 @pydantic.dataclasses.dataclass
