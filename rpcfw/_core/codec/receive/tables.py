@@ -13,6 +13,7 @@ import decimal
 from collections.abc import Sized
 from typing import Any
 
+from rpcfw._core.codec.common.functions import Convert
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.tree import Entries, Items, Model, Node, Positions, Record, Scalar, Union, node_of, per_node
 from rpcfw._core.tree.classes import decorators_of
@@ -36,12 +37,10 @@ def request_columns(table: Model) -> Node:
 
     decorators = decorators_of(table.cls)
     # The functions are bound to the table's class, and `staticmethod` keeps them so.
-    validators: dict[str, Any] = {
-        name: field_validator(*each.info.fields, mode=each.info.mode, check_fields=False)(
-            staticmethod(each.func)
-        )
-        for name, each in decorators.field_validators.items()
-    }
+    validators: dict[str, Any] = {}
+    for name, each in decorators.field_validators.items():
+        decorate: Convert = field_validator(*each.info.fields, mode=each.info.mode, check_fields=False)
+        validators[name] = decorate(staticmethod(each.func))
     # pydantic runs the other model validators itself, around the table's constructor.
     for name, each in decorators.model_validators.items():
         if each.info.mode == "before":

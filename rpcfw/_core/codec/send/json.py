@@ -349,7 +349,7 @@ class _ExactClasses(Policy):
         if any(isinstance(member, Anything) for member in node.members):
             return True
         has_scalars = self.checks_scalars and (node.holds(Scalar) or node.holds(Choice))
-        return not (has_scalars or any(map(node.holds, (Record, is_secret, _may_hide_stray))))
+        return not (has_scalars or node.holds(Record) or node.holds(is_secret) or node.holds(_may_hide_stray))
 
     def is_stored(self, node: Record) -> bool:
         # True makes the test look up every field in `__dict__`. A table needs that, because a column that is not loaded
