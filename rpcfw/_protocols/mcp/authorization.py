@@ -38,14 +38,23 @@ class ProtectedResource:
         paths: The paths at which clients look for the metadata. Without an authorization server, there are none.
     """
 
-    def __init__(self, path: str, url: str | None, servers: Sequence[str], scopes: Sequence[str]) -> None:
+    def __init__(
+        self,
+        path: str,
+        url: str | None,
+        servers: Sequence[str],
+        scopes: Sequence[str],
+        optional_scopes: Sequence[str],
+    ) -> None:
         _check([] if url is None else [url], "url", _URL, "https://shop.example/mcp")
         _check(servers, "authorization_servers", _URL, "https://login.shop.example")
         _check(scopes, "scopes", _SCOPE, "orders:read")
+        _check(optional_scopes, "optional_scopes", _SCOPE, "orders:read")
         self._path = path
         self._url = url
         self._configured_servers = [*servers]
-        self._scopes = [*scopes]
+        self._scopes = [*scopes, *optional_scopes]
+        self._optional_scopes = {*optional_scopes, *_OPENID_SCOPES}
         self.paths: set[str] = set()
         self._servers: list[str] = []
         self._middleware: Sequence[Any] = ()
@@ -68,8 +77,8 @@ class ProtectedResource:
                 "Mcp has scopes, but the tokens' issuer is not a URL; pass authorization_servers=[...]"
             )
 
-    def report_unused_scopes(self, methods: Iterable[MethodSpec]) -> None:
-        """Warn about each scope that none of the methods requires, because listing a scope does not enforce it."""
+    def check_scopes(self, methods: Iterable[MethodSpec]) -> None:
+        """Raise ValueError for a scope that none of the methods requires, because listing it does not enforce it."""
         required: set[str] = set()
         for method in methods:
             role_groups = [rule.roles for rule in method.markers if isinstance(rule, AccessRule)]
@@ -79,11 +88,11 @@ class ProtectedResource:
             for roles in role_groups:
                 required.update(roles)
         for scope in self._scopes:
-            if scope not in required and scope not in _OPENID_SCOPES:
-                warn_once(
-                    f"Mcp(scopes=...) lists {scope!r}, but no tool requires it "
-                    "(checks inside guards are not detected); "
-                    f"add @requires({scope!r}) to the tools that it protects, or remove it from the list"
+            if scope not in required and scope not in self._optional_scopes:
+                raise ValueError(
+                    f"Mcp(scopes=...) lists {scope!r}, but a token without it could call every tool; add "
+                    f"@requires({scope!r}) to the tools that it protects, or move it to optional_scopes if your "
+                    "own code or another service checks it"
                 )
 
     def serve(self, exchange: Exchange) -> None:

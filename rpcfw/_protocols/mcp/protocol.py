@@ -49,7 +49,8 @@ class Mcp(HttpProtocol):
         instructions: Advice for the model about all tools. Clients show it to anyone who may list tools.
         url: The URL at which clients reach the endpoint, for OAuth. By default, it follows from each request.
         authorization_servers: The URLs from which clients get tokens. Defaults to the issuers of `JwtTokens`.
-        scopes: The OAuth scopes that clients request. To enforce one, use ``@requires``.
+        scopes: The OAuth scopes that clients request. An access rule, such as ``@requires``, must name each one.
+        optional_scopes: Further scopes that clients request, which no access rule has to name.
         cors_origins: The origins that may call the endpoint from a browser. Defaults to those that an `Http` on the
             same port lists, without ``"*"``.
         allowed_hosts: The names to accept in the Host header. They have the same default as `cors_origins`.
@@ -76,6 +77,7 @@ class Mcp(HttpProtocol):
         url: str | None = None,
         authorization_servers: Sequence[str] = (),
         scopes: Sequence[str] = (),
+        optional_scopes: Sequence[str] = (),
         cors_origins: Sequence[str] = (),
         allowed_hosts: Sequence[str] = (),
         cors_credentials: bool = False,
@@ -90,7 +92,7 @@ class Mcp(HttpProtocol):
         self.path = path
         self._name = name
         self._instructions = instructions
-        self._resource = ProtectedResource(path, url, authorization_servers, scopes)
+        self._resource = ProtectedResource(path, url, authorization_servers, scopes, optional_scopes)
         self._policy = BrowserPolicy(cors_origins, allowed_hosts, cors_credentials, is_mcp=True)
         self._catalog: Catalog
 
@@ -139,7 +141,7 @@ class Mcp(HttpProtocol):
         # Requests that call no tool, such as `tools/list`, run as calls of this method, so its access rules apply.
         reflection = host.dispatcher.methods[f"{REFLECTION}/list"]
         self._resource.attach(host.middleware, methods)
-        self._resource.report_unused_scopes([*methods, reflection.spec])
+        self._resource.check_scopes([*methods, reflection.spec])
         services = [each for each in self._specs if any(method.service == each.name for method in methods)]
         server_info = {
             "name": self._name or ", ".join(each.name for each in services),

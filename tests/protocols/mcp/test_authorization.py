@@ -292,10 +292,18 @@ async def test_a_challenge_only_asks_for_scopes_that_the_token_lacks(granted, as
     assert re.findall(r'scope="(.*?)"', response.headers["www-authenticate"]) == asked
 
 
-def test_a_scope_that_no_tool_requires_is_reported(caplog):
-    warn_once.cache_clear()
-    mcp = Mcp(scopes=["openid", "offline_access", "connect", "orders:read", "orders:write"])
-    rpcfw.serve(Orders(), middleware=[login(rules={rpcfw.Reflection: requires("connect")})], protocols=[mcp])
-    (warning,) = caplog.messages
-    assert "add @requires('orders:read')" in warning
-    assert "inside guards" in warning
+def test_a_scope_that_no_tool_requires_is_rejected():
+    scopes = ["openid", "offline_access", "connect", "orders:read", "orders:write"]
+    connecting = {rpcfw.Reflection: requires("connect")}
+    with pytest.raises(ValueError, match=r"add @requires\('orders:read'\).* optional_scopes"):
+        rpcfw.serve(Orders(), middleware=[login(rules=connecting)], protocols=[Mcp(scopes=scopes)])
+    check = login(rules={**connecting, Orders: requires("orders:read")})
+    rpcfw.serve(Orders(), middleware=[check], protocols=[Mcp(scopes=scopes)])
+
+
+async def test_an_optional_scope_is_published_but_needs_no_rule():
+    mcp = Mcp(scopes=["orders:write"], optional_scopes=["orders:history"])
+    async with serving(Orders(), http=mcp, middleware=[login()]) as site:
+        metadata = (await site.ask(f"GET {METADATA}")).json()
+        assert (await site.ask(*tool_call("get", {}, bearer()))).status == 200
+    assert metadata["scopes_supported"] == ["orders:write", "orders:history"]
