@@ -115,6 +115,34 @@ def test_settings_that_would_not_protect_the_server_are_rejected(options, proble
         rpcfw.serve(Site(), protocols=[Grpc(), Http(**options)])
 
 
+@pytest.mark.parametrize("protocol", [Http, Grpc])
+async def test_hidden_methods_are_not_served_natively_on_the_same_public_port(protocol):
+    server = rpcfw.serve(Site(), Admin(), listen="tcp://0.0.0.0:0", protocols=[protocol(expose=[Site])])
+    with pytest.raises(ValueError, match=f"native clients .* give {protocol.__name__} its own address"):
+        await server.start()
+    assert not server.endpoints
+
+
+@pytest.mark.parametrize(
+    ("listen", "protocol", "options"),
+    [
+        ("tcp://0.0.0.0:0", Http, {"listen": "0.0.0.0:0", "expose": [Site]}),
+        ("tcp://0.0.0.0:0", Http, {}),
+        ("tcp://127.0.0.1:0", Http, {"expose": [Site]}),
+        ("grpc://0.0.0.0:0", Grpc, {"expose": [Site]}),
+    ],
+)
+async def test_a_server_starts_if_no_public_port_reveals_what_it_hides(listen, protocol, options):
+    async with rpcfw.serve(Site(), Admin(), listen=listen, protocols=[protocol(**options)]) as server:
+        assert server.endpoints
+
+
+async def test_a_mounted_application_can_also_have_a_native_port():
+    app = http.asgi(Site(), Admin(), http=Http(expose=[Site]), listen="tcp://0.0.0.0:0")
+    async with app.lifespan(), httpx.AsyncClient(transport=httpx.ASGITransport(app)) as web:
+        assert (await web.post("http://app/shop.Admin/stop", json={})).status_code == 404
+
+
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "trusted", [[], ["10.0.0.0/8", "unix"], ["127.0.0.1", "10.0.0.0/8"], ["*", "10.0.0.0/8"]]
