@@ -8,6 +8,7 @@ import enum
 import pathlib
 import uuid
 from collections.abc import Callable, Mapping, MutableSet, Sequence
+from collections.abc import Set as AbstractSet
 from typing import Any, ClassVar, NamedTuple, TypedDict
 
 import msgspec
@@ -125,6 +126,7 @@ KEYS = [Point(1), Pair(1, "a"), (1, "a"), 1.5, True, b"a", Color.RED, uuid.UUID(
 VALUES = [
     *KEYS,
     changed(Late(), count=1),
+    changed(Reset(), count=1),
     Excluded(count=1),
     Model(Count=1, secret="s", more=2),
     Tree([Tree([])]),
@@ -175,9 +177,7 @@ def test_a_nested_type_that_cannot_be_stored_is_rejected(declared):
         service(annotations={"items": dict[str, list[declared]]})
 
 
-@pytest.mark.parametrize(
-    ("declared", "text"), [(Private, "Private._count"), (Reset, "Reset.count"), (MutableSet[str], "a set")]
-)
+@pytest.mark.parametrize(("declared", "text"), [(Private, "Private._count")])
 def test_a_type_that_a_snapshot_may_change_is_reported_once(caplog, declared, text):
     for _ in range(2):
         service(annotations={"items": list[declared]})
@@ -190,6 +190,32 @@ def test_an_empty_class_attribute_requires_an_annotation(empty):
         with pytest.raises(rpcfw.InterfaceError, match=r"Store\.taken has no annotation"):
             service(*bases, **attributes)
     service(annotations={"taken": ClassVar[Any]}, taken=empty)
+
+
+@pytest.mark.parametrize(
+    ("declared", "problem", "advised"),
+    [
+        (MutableSet[str], "contains a set", list[str]),
+        (AbstractSet[str], "contains a set", list[str]),
+        (pydantic.FutureDate, "requires a future date", datetime.date),
+        (pydantic.FutureDatetime, "requires a future date", datetime.datetime),
+    ],
+)
+def test_a_type_that_depends_on_the_member_or_the_time_is_rejected(declared, problem, advised):
+    async def add(self, item: declared) -> None: ...
+
+    with pytest.raises(rpcfw.InterfaceError, match=rf"Store\.items {problem}"):
+        service(annotations={"items": list[declared]})
+    with pytest.raises(rpcfw.InterfaceError, match=rf"Store\.add {problem}"):
+        service(add=add)
+    service(annotations={"items": list[advised]})
+
+
+@pytest.mark.parametrize("declared", [AbstractSet[str], pydantic.FutureDate])
+def test_a_read_can_take_a_type_that_a_command_cannot(declared):
+    async def find(self, wanted: declared) -> None: ...
+
+    service(find=raft.reads(find))
 
 
 def test_changes_to_unannotated_constants_are_found(caplog):
