@@ -80,9 +80,8 @@ class FollowedFile(Generic[T]):
         self.path = path
         self._parse = parse
         self._if_empty = if_empty
-        self._emptied_at = (
-            math.inf
-        )  # the Unix time since which the file is empty, until `changed` reports that
+        # The Unix time since which the file has been empty. It is reset once `changed` has reported that.
+        self._emptied_at = math.inf
         self._stamp: tuple[int, ...] | None = None
         self._is_unreadable = False  # a lack of file descriptors can end without a change of the file
         self._checked_at = -math.inf

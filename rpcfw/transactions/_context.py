@@ -105,8 +105,8 @@ async def session() -> Any:
     return connection.session
 
 
-# rpcfw warns if an override, such as a test fake, omits a dependency, because the dependency may check access.
-# `session` checks no access, so this flag disables the warning.
+# rpcfw rejects an override, such as a test fake, that omits a dependency, because the dependency may check access.
+# `session` checks no access, so this flag exempts it.
 ONLY_PROVIDES.set_on(session)
 
 
