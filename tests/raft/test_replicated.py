@@ -16,6 +16,7 @@ from examples.ports import free_url
 from rpcfw import raft
 from rpcfw._core.call import current_principals
 from rpcfw._core.method_codec import codec_of
+from rpcfw._core.principal import UNKNOWN_CALLER
 from rpcfw.auth import BearerToken, Login, StaticTokens, hash_token, requires
 from rpcfw.raft.services import state_machine
 from rpcfw.raft.services.replica import Replica
@@ -461,13 +462,14 @@ async def test_no_member_runs_a_command_in_the_context_of_a_caller(tmp_path):
     @rpcfw.service
     class Recorder:
         async def touch(self) -> None:
-            callers.put_nowait(current_principals())
+            [principal] = current_principals()
+            callers.put_nowait(principal is UNKNOWN_CALLER)
 
     async with cluster(tmp_path, Recorder) as servers:
         for address in servers:
             async with rpcfw.connect(address) as client:
                 await client.stub(Recorder).touch()
-            assert {await callers.get() for _ in servers} == {()}
+            assert {await callers.get() for _ in servers} == {True}
 
 
 async def test_a_peer_secret_protects_the_admin_service(tmp_path):
