@@ -127,7 +127,8 @@ async def f(self) -> None: raise Changes.Gone(1)"""
 METHODS: dict[str, tuple[Method, Method, str]] = {
     "a parameter with a default": (
         PLAIN,
-        ("async def f(self, a: int, b: int = 0) -> Any: return a", [{"a": 1}, {"a": 1, "b": 2}]),
+        # Like a call of a new method, a call that sets `b` needs a new server. See test_unknown_arguments.py.
+        ("async def f(self, a: int, b: int = 0) -> Any: return a", [{"a": 1}, {"a": 1, "b": 0}]),
         "safe",
     ),
     "a parameter without a default": (
@@ -138,7 +139,7 @@ METHODS: dict[str, tuple[Method, Method, str]] = {
     "a default for a parameter": (PLAIN, DEFAULT, "safe"),
     "no default for a parameter": (DEFAULT, PLAIN, "warning"),
     "another name of a parameter with a default": (
-        DEFAULT,
+        (DEFAULT[0], [{}]),  # the warning says to stop passing the parameter first
         ("async def f(self, b: int = 0) -> Any: return b", [{}, {"b": 1}]),
         "warning",
     ),
