@@ -17,7 +17,7 @@ from typing import Any
 from rpcfw._core.custom_types import ArrayType, MessageType
 from rpcfw._core.custom_types.described import TEXT_LIKE
 from rpcfw._core.tree.classes import (
-    decorators_of,
+    decorated_methods,
     has_validators,
     has_writers,
     is_secret_class,
@@ -35,6 +35,7 @@ from rpcfw._core.tree.nodes import (
     Record,
     Reference,
     Union,
+    Unsupported,
     per_node,
 )
 
@@ -175,13 +176,13 @@ def runs_validators(node: Node) -> bool:
 
 def runs_serializers(node: Node) -> bool:
     """Return whether writing a type, without its children, runs a program's serializer or computed field."""
-    return has_writers(node.cls) or bool(serializers_of(node))
+    return has_writers(node.cls) or has_serializers(node)
 
 
 def has_serializers(node: Node) -> bool:
     """Return whether a type, without its children, has a program's serializer. Computed fields do not count."""
-    found = decorators_of(node.cls)
-    return bool(serializers_of(node) or (found and (found.field_serializers or found.model_serializers)))
+    has_methods = isinstance(node, Record) and decorated_methods(node.cls, "Serializer")
+    return bool(has_methods or serializers_of(node))
 
 
 def constrained_class(node: Node) -> type | None:
@@ -193,6 +194,20 @@ def constrained_class(node: Node) -> type | None:
     return {"date": datetime.date, "datetime": datetime.datetime}.get(
         _FOREIGN_KINDS.get(node.cls.__name__, "")
     )
+
+
+@per_node
+def is_plain(node: Node) -> bool:
+    """Return whether a type only consists of scalars and collections of them, which are sent without a serializer."""
+    return not node.holds(_is_not_plain, Reach.OUTSIDE_CLASSES)
+
+
+def _is_not_plain(node: Node) -> bool:
+    if serializers_of(node) or has_encoding(node) or is_secret(node) or is_iterable(node):
+        return True
+    if isinstance(node, Foreign):
+        return not foreign_kind(node.cls)
+    return isinstance(node, Anything | Record | Custom | Reference | Unsupported)
 
 
 def is_open(node: Node) -> bool:
