@@ -145,3 +145,13 @@ def test_a_unit_test_can_check_the_rule():
         load_salaries()
     with pytest.raises(TypeError, match="Principal"):
         acting_as("admin")
+
+
+def test_a_server_that_was_abandoned_with_its_loop_does_not_refuse_later_tests():
+    servers = []
+
+    async def start_and_abandon():
+        servers.append(await rpcfw.serve(Payroll(), middleware=[LOGIN], listen=[]).start())
+
+    asyncio.run(start_and_abandon())
+    assert load_salaries() == 1000
