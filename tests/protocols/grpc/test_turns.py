@@ -67,6 +67,7 @@ def test_a_grpc_call_and_a_short_stream_pass_large_messages(method):
 
 def test_paused_grpc_downloads_cost_other_calls_nothing_and_can_continue():
     async def scenario(link):
+        await link.stub.export(1)  # the first reply has the trailer of the version check, and so takes a turn
         downloads = [link.stub.download(3, MIB) for _ in range(20)]
         for each in downloads:
             await anext(each)
