@@ -4,6 +4,7 @@ import dataclasses
 import enum
 import uuid
 from collections.abc import AsyncIterator
+from decimal import Decimal
 from typing import Annotated
 
 import httpx
@@ -164,6 +165,12 @@ class Kind(enum.Enum):
     CARD = "card"
 
 
+class Price(Table, table=True):
+    id: int | None = sqlmodel.Field(None, primary_key=True)
+    net: Decimal = sqlmodel.Field(Decimal(0), max_digits=5, decimal_places=2)
+    tax: pydantic.condecimal(max_digits=5, decimal_places=2) = Decimal(0)
+
+
 class Payment(Table, table=True):
     model_config = {"str_strip_whitespace": True}
 
@@ -319,3 +326,56 @@ def test_a_table_with_a_deprecated_validator_cannot_be_an_argument():
 
     with pytest.raises(rpcfw.InterfaceError, match=r"Old\.positive .* field_validator"):
         rpcfw.serve(service_of(Old))
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+async def test_the_digits_of_a_decimal_column_are_checked(scheme):
+    row = await received(Price, Price(net=Decimal("1.1"), tax=Decimal("0.2")), scheme)
+    assert (row.net, row.tax) == (Decimal("1.1"), Decimal("0.2"))
+    for name in ("net", "tax"):
+        with pytest.raises(rpcfw.RpcError, match="no more than 2 decimal places"):
+            await received(Price, Price(**{name: Decimal("1.111")}), scheme)
+
+
+def test_a_stored_decimal_can_be_nan():
+    plan = plan_of(Price)
+    assert plan.decode(plan.encode(Price(net=Decimal("NaN")))).net.is_nan()
+
+
+def test_a_result_can_have_constraints_on_columns_that_keep_their_types():
+    class Total(Table, table=True):
+        id: int = sqlmodel.Field(primary_key=True)
+        sum: Annotated[Decimal, pydantic.AfterValidator(abs)] = sqlmodel.Field(max_digits=5)
+        token: Annotated[uuid.UUID, pydantic.AfterValidator(lambda token: token)] = sqlmodel.Field(
+            max_length=36
+        )
+
+    plan = plan_of(Total)
+    row = Total(id=1, sum=Decimal(2), token=uuid.uuid4())
+    assert plan.decode(plan.encode(row)).model_dump() == row.model_dump()
+
+
+async def test_a_validator_sees_the_generated_default_of_an_omitted_column():
+    class Span(Table, table=True):
+        start: int = sqlmodel.Field(default_factory=lambda: 5, primary_key=True)
+        end: int
+
+        @pydantic.field_validator("end")
+        @classmethod
+        def check(cls, end: int, info: pydantic.ValidationInfo) -> int:
+            assert end >= info.data["start"], "ends before its start"
+            return end
+
+    assert (await received(Span, {"end": 6}, "tcp")).start == 5
+    with pytest.raises(rpcfw.RpcError, match="ends before its start"):
+        await received(Span, {"end": 4}, "tcp")
+
+
+async def test_the_factory_of_a_table_without_validators_runs_once():
+    numbers = iter(range(1, 10))
+
+    class Ticket(Table, table=True):
+        id: int = sqlmodel.Field(default_factory=lambda: next(numbers), primary_key=True)
+        seat: int
+
+    assert (await received(Ticket, {"seat": 6}, "tcp")).id == 1

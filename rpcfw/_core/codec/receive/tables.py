@@ -1,6 +1,7 @@
 """Builds the ordinary models that validate the columns of a SQLModel table, whose own constructor checks nothing.
 
-Any column may be None or absent, because the database fills in some. `RootModel(None)` therefore arrives as None.
+Any column may be None or absent, because the database fills in some. A None is never converted to the column's type,
+so a column that holds a `RootModel` of None arrives as a plain None.
 
 A row in a request must meet the table's constraints and pass its validators. A row in a result or in stored data need
 not, because the database may hold older values. Its constraints are only checked if the column's type also has one of
@@ -18,7 +19,13 @@ from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.tree import Entries, Items, Model, Node, Positions, Record, Scalar, Union, node_of, per_node
 from rpcfw._core.tree.classes import decorators_of
 from rpcfw._core.tree.reader import rewritten
-from rpcfw._core.tree.traits import constrained_class, has_input_validator_note, has_note, is_encoded
+from rpcfw._core.tree.traits import (
+    constrained_class,
+    has_input_validator_note,
+    has_note,
+    is_encoded,
+    runs_validators,
+)
 
 _VALIDATION_SETTINGS = ("allow_inf_nan", "extra", "regex_engine", "strict", "str_")
 """The names, or their prefixes, of the settings in a table's `model_config` that apply to requests."""
@@ -27,7 +34,13 @@ _VALIDATION_SETTINGS = ("allow_inf_nan", "extra", "regex_engine", "strict", "str
 @per_node
 def result_columns(table: Model) -> Node:
     """Return a model that only converts the columns of a table to their types."""
-    return _columns_model(table, {field.name: _unconstrained(field.node) for field in table.fields}, {}, {})
+    from pydantic_core import SchemaError
+
+    types = {field.name: _unconstrained(field.node) for field in table.fields}
+    try:
+        return _columns_model(table, types, {}, {"allow_inf_nan": True})  # a stored Decimal can be NaN
+    except SchemaError:  # pydantic cannot combine that with a `max_digits` that a column has kept
+        return _columns_model(table, types, {}, {})
 
 
 @per_node
@@ -48,11 +61,18 @@ def request_columns(table: Model) -> Node:
     config = table.cls.model_config
     settings = {name: value for name, value in config.items() if name.startswith(_VALIDATION_SETTINGS)}
     types = {field.name: _with_usable_constraints(field.node) for field in table.fields}
-    return _columns_model(table, types, validators, settings)
+    has_validators = bool(validators) or any(field.node.holds(runs_validators) for field in table.fields)
+    # The table's constructor calls the factories too, so only call them here if a validator may read their values.
+    return _columns_model(table, types, validators, settings, calls_factories=has_validators)
 
 
 def _columns_model(
-    table: Model, types: dict[str, object], validators: dict[str, Any], settings: dict[str, object]
+    table: Model,
+    types: dict[str, object],
+    validators: dict[str, Any],
+    settings: dict[str, object],
+    *,
+    calls_factories: bool = False,
 ) -> Node:
     from pydantic import Field, create_model
 
@@ -60,12 +80,15 @@ def _columns_model(
     for field in table.fields:
         info = table.cls.model_fields[field.name]
         # A validator may read the default of an earlier column.
-        default = None if field.default is REQUIRED or field.factory else info.default
-        columns[field.name] = (types[field.name], Field(default, validation_alias=info.validation_alias))
-    # Accept whatever a table can have: a Decimal that is NaN, a column of any class, names in place of aliases, and
-    # names that pydantic would warn about, such as `model_dump_path`.
+        if info.default_factory and calls_factories:
+            column = Field(default_factory=info.default_factory, validation_alias=info.validation_alias)
+        else:
+            default = None if field.default is REQUIRED or field.factory else info.default
+            column = Field(default, validation_alias=info.validation_alias)
+        columns[field.name] = (types[field.name], column)
+    # Accept whatever a table can have: a column of any class, names in place of aliases, and names that pydantic would
+    # warn about, such as `model_dump_path`.
     config: Any = {
-        "allow_inf_nan": True,
         "arbitrary_types_allowed": True,
         "validate_by_name": True,
         "protected_namespaces": (),
@@ -100,5 +123,5 @@ def _unconstrained(node: Node) -> object:
     has_validator = has_input_validator_note(node) or has_note(node, "AfterValidator")
     is_built_in = isinstance(node, Scalar | Union | Items | Positions | Entries) and not node.holds(Record)
     if has_validator or is_encoded(node) or node.is_alias or not is_built_in:
-        return node.declared
+        return _with_usable_constraints(node)
     return rewritten(node.bare, _unconstrained)
