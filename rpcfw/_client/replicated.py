@@ -55,8 +55,8 @@ class ReplicatedCaller(PinAware):
         had_metadata = call.metadata_bytes
         if not call.method.idempotent:
             given, call = call, self._keys.with_key(call)
-            # `with_key` returns the same object if the caller has supplied a key. Generated keys are bytes, so the
-            # server would mistake a caller's `bytes` key for a generated one. `CHOSEN` marks the key as the caller's.
+            # `with_key` returns the same object if the caller has supplied a key. Even a generated key that a handler
+            # forwards needs `CHOSEN` here, so that the service detects if it is reused with other arguments.
             if call is given and isinstance(call.metadata[KEY], bytes):
                 call = call.with_metadata({CHOSEN: "1"})
         if self._follows_leader:

@@ -25,7 +25,7 @@ SPAN: Final = ":span"
 AGE: Final = ":age"
 """For replicated services: the seconds since the first attempt, if an earlier attempt may have been executed."""
 CHOSEN: Final = ":chosen"
-"""For replicated services: present if the caller chose a binary key, which could be mistaken for a generated one."""
+"""Present if the caller chose a binary key, which could be mistaken for a generated one."""
 KEY_ORIGIN: Final = "rpcfw-key-origin"
 """Over gRPC, where all keys are text: "generated" or "chosen". Without it, the user agent decides."""
 REDIRECTS: Final = ":redirects"
@@ -47,7 +47,7 @@ def has_generated_key(metadata: Mapping[str, str | bytes]) -> bool:
     """Return whether `IdempotencyKeys` has generated a call's key, which only the call's own retries repeat."""
     key = metadata.get(KEY, "")
     if isinstance(key, bytes):
-        return len(key) == GENERATED_KEY_BYTES
+        return len(key) == GENERATED_KEY_BYTES and CHOSEN not in metadata
     # Over gRPC, a generated key is sent in hexadecimal, and so looks like a hash that the caller has chosen.
     if KEY_ORIGIN in metadata:
         may_be_generated = metadata[KEY_ORIGIN] == "generated"

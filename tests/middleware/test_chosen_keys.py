@@ -22,6 +22,7 @@ from tests.support.virtual_time import virtual_time
 
 RANDOM = "3f0c1f6e-8a52-4d7b-9c1e-5b2a7d904e61"
 HASH = hashlib.md5(b"invoice 2025-01").hexdigest()
+BINARY = b"invoice-2025-001"  # as long as a generated key
 ADA = {"authorization": "Bearer ada"}
 
 
@@ -85,7 +86,7 @@ both_protocols = pytest.mark.parametrize("scheme", ["tcp", "grpc"])
 async def test_a_key_that_another_caller_could_choose_is_rejected_before_it_runs(scheme, caplog):
     derived = str(uuid.uuid5(uuid.NAMESPACE_URL, "invoice"))
     async with serving(IdempotencyCache(), scheme=scheme) as stub:
-        for key in ("invoice 2025-01", b"invoice", HASH, derived, f"{RANDOM} 1", "after 1"):
+        for key in ("invoice 2025-01", b"invoice", BINARY, HASH, derived, f"{RANDOM} 1", "after 1"):
             await assert_rejected(stub(key).count())
         if scheme == "grpc":
             await assert_rejected(stub(**{"idempotency-key": HASH}).count())
@@ -102,6 +103,56 @@ async def test_random_and_generated_keys_need_no_scope(scheme):
             assert [await stub(key).create() for _ in range(2)] == [f"None {run}"] * 2
         assert await stub().count() == 7
         assert await stub(**{"user-agent": "shop"}).count() == 8
+
+
+@both_protocols
+async def test_the_bytes_of_a_random_uuid_need_no_scope(scheme):
+    async with serving(IdempotencyCache(), scheme=scheme) as stub:
+        assert [await stub(uuid.UUID(RANDOM).bytes).count() for _ in range(2)] == [1, 1]
+
+
+@both_protocols
+@pytest.mark.parametrize("removed", [None, ""])
+async def test_a_generated_key_can_replace_a_chosen_binary_one(scheme, removed):
+    async with serving(IdempotencyCache(), scheme=scheme) as stub:
+        assert await stub(BINARY).with_options(metadata={":key": removed}).count() == 1
+
+
+@both_protocols
+async def test_a_binary_key_is_chosen_whatever_the_middleware_of_the_client(scheme):
+    def choose(handler):
+        return lambda call: handler(call.with_metadata([(":key", BINARY)]))
+
+    def repeat(handler):
+        return lambda call: handler(call.with_metadata({**call.metadata, "tenant": "north"}))
+
+    async with rpcfw.serve(Invoices(), middleware=[IdempotencyCache()], protocols=[Grpc()]) as server:
+        url = str(server.endpoint).replace("tcp", scheme)
+        async with rpcfw.connect(url) as client:
+            await assert_rejected(client.stub(Invoices).with_options(metadata={":key": BINARY}).count())
+        async with rpcfw.connect(url, middleware=[IdempotencyKeys(), choose]) as client:
+            await assert_rejected(client.stub(Invoices).count())
+        async with rpcfw.connect(url, middleware=[IdempotencyKeys(), repeat]) as client:
+            assert await client.stub(Invoices).create() == "north 1"
+
+
+@both_protocols
+async def test_a_key_that_a_handler_forwards_keeps_its_origin(scheme):
+    @rpcfw.service
+    class Gateway:
+        async def count(self) -> int:
+            return await stub(rpcfw.current_call().metadata[":key"]).count()
+
+    async with (
+        serving(IdempotencyCache(), scheme=scheme) as stub,
+        rpcfw.serve(Gateway(), middleware=[IdempotencyCache(scope=lambda call: None)]) as server,
+        rpcfw.connect(server.endpoint, middleware=[IdempotencyKeys()]) as client,
+    ):
+        gateway = client.stub(Gateway)
+        assert [await gateway.count() for _ in range(3)] == [1, 2, 3]
+        with pytest.raises(RpcError):
+            await gateway.with_options(metadata={":key": BINARY}).count()
+        assert await stub().count() == 4
 
 
 async def test_an_http_caller_is_told_to_send_a_uuid():

@@ -70,7 +70,9 @@ def user_of(call: Call) -> str:
 
 def is_random(key: str | bytes) -> bool:
     """Return whether a chosen key is random, so that no other caller will choose it too."""
-    return isinstance(key, str) and bool(_RANDOM_UUID.fullmatch(key) or _KEY_OF_STEP.fullmatch(key))
+    if isinstance(key, bytes):
+        key = key.hex()
+    return bool(_RANDOM_UUID.fullmatch(key) or _KEY_OF_STEP.fullmatch(key))
 
 
 def digest_of_call(call: Call) -> bytes:

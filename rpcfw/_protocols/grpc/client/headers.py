@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from rpcfw._core.idempotency_keys import KEY, KEY_ORIGIN, has_generated_key
+from rpcfw._core.idempotency_keys import CHOSEN, KEY, KEY_ORIGIN, has_generated_key
 from rpcfw._core.metadata import grouped, parts_of, repeated, unpack_metadata
 from rpcfw._protocols.grpc.status import encode_base64
 from rpcfw._protocols.grpc.versions import HEADER, TRAILER
@@ -35,7 +35,9 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
     if isinstance(metadata.get(KEY), bytes) and metadata.get(_HEADER_OF[KEY]):
         del metadata[KEY]  # the caller's header takes precedence over a generated key
     # A generated key with the default user agent needs no origin.
-    has_bare_key = isinstance(metadata.get(KEY), bytes) and "user-agent" not in metadata
+    has_bare_key = (
+        isinstance(metadata.get(KEY), bytes) and CHOSEN not in metadata and "user-agent" not in metadata
+    )
     if not has_bare_key and (KEY in metadata or _HEADER_OF[KEY] in metadata):
         metadata[KEY_ORIGIN] = "generated" if has_generated_key(metadata) else "chosen"
     for key, value in [(key, part) for key, whole in metadata.items() for part in _sent_parts(whole)]:
