@@ -35,6 +35,11 @@ def test_issuers_do_not_share_roles_by_default(verifiers):
         Login(*(tokens_of(issuer, **options) for issuer, options in verifiers))
 
 
+def test_the_advice_for_a_list_of_issuers_fits_one_verifier():
+    with pytest.raises(ValueError, match=r"their own JwtTokens.*names of one provider"):
+        Login(tokens_of(["https://accounts.google.com", "accounts.google.com"]))
+
+
 @pytest.mark.parametrize(
     "verifiers",
     [
