@@ -128,6 +128,8 @@ async def test_hidden_methods_are_not_served_natively_on_the_same_public_port(pr
     [
         ("tcp://0.0.0.0:0", Http, {"listen": "0.0.0.0:0", "expose": [Site]}),
         ("tcp://0.0.0.0:0", Http, {}),
+        ("tcp://0.0.0.0:0", Http, {"expose": [Site, Admin]}),
+        ("tcp://0.0.0.0:0", Grpc, {"expose": ["*"]}),
         ("tcp://127.0.0.1:0", Http, {"expose": [Site]}),
         ("grpc://0.0.0.0:0", Grpc, {"expose": [Site]}),
     ],
