@@ -112,16 +112,22 @@ class Pool:
         return hit.text
 
     @rpcfw.in_process
+    def total(self, page: dict[str, list[LockedHit]]) -> int:
+        return sum(hit.score for hit in page["hits"])
+
+    @rpcfw.in_process
     def locked(self, is_scored: bool) -> LockedHit:
         return scored(LockedHit()) if is_scored else LockedHit()
 
 
 @pytest.mark.slow
-async def test_a_pool_process_receives_and_returns_values_unchanged():
+async def test_a_pool_process_receives_and_returns_values_unchanged(caplog):
     @around
     async def add_scores(call):
         if call.method.name == "score":
             scored(*call.arguments)
+        elif call.method.name == "total":
+            scored(call.arguments[0]["hits"][-1])
         yield
 
     http = Http()
@@ -140,6 +146,8 @@ async def test_a_pool_process_receives_and_returns_values_unchanged():
         assert await call("score", hit={}) == 7
         assert await call("describe", hit={"text": "tea"}) == "tea"
         assert (await web.post("/Pool/describe", json={"hit": {}, "price": {"cents": 2}})).status_code == 500
+        assert (await web.post("/Pool/total", json={"page": {"hits": [{}, {}]}})).status_code == 500
+        assert "a copy changes LockedHit._score" in caplog.text
         assert await call("locked", is_scored=False) == {"text": "", "score": 0}
         assert (await web.post("/Pool/locked", json={"is_scored": True})).status_code == 500
 

@@ -7,7 +7,8 @@ attributes and subclasses, and runs validators again. If that would change the v
 from __future__ import annotations
 
 import pickle  # noqa: TID251  # only between a server and its own pool, never for a peer's bytes
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from rpcfw._core.codec import plan_of
@@ -38,7 +39,8 @@ def pack_arguments(codec: MethodCodec, arguments: tuple[Any, ...]) -> bytes:
         restored = unpack_arguments(codec, data)
     except Exception:  # the pool process fails in the same way, and reports the error
         return data
-    if field := changed_field(data, codec.encode_arguments(restored)):
+    field = changed_field(data, codec.encode_arguments(restored))
+    if field := field or next(_changed_attributes(arguments, restored), ""):
         message = (
             f"{codec.path}: an argument cannot be pickled, and a copy changes {field}; remove the attribute that "
             "cannot be pickled, or the validator or serializer that changes its own output"
@@ -87,6 +89,36 @@ def _is_restored(decode: Callable[[bytes], Any], data: bytes, value: object) -> 
     try:
         return bool(_unpacked(decode, data) == value)
     except Exception:  # a validator may reject its own output, and arrays cannot be compared
+        return False
+
+
+def _changed_attributes(original: object, copy: object) -> Iterator[str]:
+    """Yield the names of the picklable private attributes in a value that differ in its copy."""
+    copied = getattr(copy, "__pydantic_private__", None) or {}
+    for name, value in (getattr(original, "__pydantic_private__", None) or {}).items():
+        if _pickled(value) and not (name in copied and _is_equal(value, copied[name])):
+            yield f"{type(original).__name__}.{name}"
+    for part, copied_part in zip(_parts(original, type(copy)), _parts(copy, type(copy)), strict=False):
+        yield from _changed_attributes(part, copied_part)
+
+
+def _parts(value: object, cls: type) -> Collection[object]:
+    """Return the items of an ordered collection, or the values of the fields that `cls` declares."""
+    if isinstance(value, dict):
+        return value.values()
+    if isinstance(value, list | tuple | deque):
+        return value
+    for declaration in ("__pydantic_fields__", "__dataclass_fields__", "__struct_fields__"):
+        if names := getattr(cls, declaration, None):
+            return [getattr(value, name, None) for name in names]
+    return ()
+
+
+def _is_equal(value: object, other: object) -> bool:
+    """Return whether two values are equal or have the same pickle, as a class may have no `__eq__`."""
+    try:
+        return _pickled(value) == _pickled(other) or bool(value == other)
+    except Exception:  # arrays cannot be compared
         return False
 
 
