@@ -244,7 +244,8 @@ def _parse_toml(text: str) -> Any:
 def _parse_env(text: str) -> Any:
     variables: dict[str, str] = {}
     # If files were joined, a byte order mark starts the next one, even if the previous one has no final line break.
-    text = text.replace("\N{BYTE ORDER MARK}", "\n")
+    file_break = "\n\x1c"  # the file separator is whitespace, so it only survives in a quoted value
+    text = text.replace("\N{BYTE ORDER MARK}", file_break)
     for binding in parse_stream(io.StringIO(text)):
         original = binding.original.string
         # python-dotenv counts the blank lines before a binding as part of it.
@@ -252,6 +253,8 @@ def _parse_env(text: str) -> Any:
         line = binding.original.line + leading_space.count("\n")
         if binding.error or (binding.key is not None and binding.value is None):
             raise TextError("expected NAME=value, with matching quotes", line)
+        if file_break in (binding.value or ""):
+            raise TextError("remove the byte order mark from the value", line)
         if binding.key is not None and binding.value is not None:
             value = ""
             known = ChainMap[str, Any](variables, os.environ)

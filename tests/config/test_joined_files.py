@@ -55,3 +55,10 @@ def test_a_mark_inside_the_env_file_of_a_class_is_reported(tmp_path):
     )
     with pytest.raises(ConfigError, match="line 2: replace the byte order mark with a line break"):
         Config(Own).explain()
+
+
+def test_a_mark_inside_a_quoted_value_is_reported(tmp_path):
+    path = tmp_path / "shop.env"
+    path.write_text('SHOP_PORT=80\nSHOP_TITLE="Te\ufeffa"\n', encoding="utf-8")
+    with pytest.raises(ConfigError, match="remove the byte order mark"):
+        Config(Shop, path).explain()
