@@ -80,6 +80,11 @@ def test_a_result_with_an_ignored_exclusion_is_rejected(create):
         rpcfw.serve(returning(create()))
 
 
+def test_the_advice_for_an_exclusion_names_only_the_classes_that_support_it():
+    with pytest.raises(rpcfw.InterfaceError, match="a pydantic model, a standard dataclass or a TypedDict"):
+        rpcfw.serve(returning(InStruct))
+
+
 def test_streams_and_errors_are_checked_too():
     @dataclasses.dataclass
     class Denied(rpcfw.ServiceError):

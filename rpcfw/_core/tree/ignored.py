@@ -24,17 +24,21 @@ _TEXT_SETTINGS = ("str_min_length", "str_max_length", "str_strip_whitespace", "s
 def check_exclusions(reply: Node) -> None:
     """Raise TypeError if a result or an error would contain a value that is declared as excluded."""
     for root in (reply, *wire_types(reply)):
-        if not root.holds(_exclusion_of):
+        if not root.holds(_has_exclusion):
             continue
         for where, node in _parts(root, "the result", set(), _is_sent):
             if setting := _exclusion_of(node):
                 owners = "a pydantic model"
                 if setting == "exclude":
-                    owners += ", a dataclass or a TypedDict"
+                    owners += ", a standard dataclass or a TypedDict"
                 raise TypeError(
                     f"{where} would be sent, because Field({setting}=...) has no effect there; put it on a field of "
                     f"{owners}, outside of any union, collection or named alias, or remove it"
                 )
+
+
+def _has_exclusion(node: Node) -> bool:
+    return _exclusion_of(node) != ""
 
 
 def _exclusion_of(node: Node) -> str:
@@ -95,17 +99,24 @@ def check_methods(declared: Node) -> None:
     for root in (declared, *wire_types(declared)):
         if not root.holds(_relies_on_pydantic):
             continue
-        for node in filter(_relies_on_pydantic, root.walk()):
-            if not _is_known_to_pydantic(node):
-                _reject(node, _validation_of(node) + _serializers_of(node))
-        for node in filter(_relies_on_pydantic, root.walk(Reach.OUTSIDE_MODELS)):
+        for node in filter(_relies_on_pydantic, _not_validated_by_pydantic(root)):
             _reject(node, _validation_of(node) + _serializers_of(node))
-        # A pydantic dataclass validates the classes inside it, but only a model lets pydantic serialize them.
-        for owner in root.walk():
-            if isinstance(owner, PydanticClass) and not isinstance(owner, Model):
-                parts = [part for child in owner.children for part in child.walk(Reach.OUTSIDE_MODELS)]
-                for node in filter(_relies_on_pydantic, parts):
-                    _reject(node, _serializers_of(node))
+        for node in filter(_relies_on_pydantic, _only_validated_by_pydantic(root)):
+            _reject(node, _serializers_of(node))
+
+
+def _not_validated_by_pydantic(root: Node) -> Iterator[Node]:
+    """Yield the parts of a type whose methods pydantic never reads, and those outside of any pydantic class."""
+    yield from (node for node in root.walk() if not _is_known_to_pydantic(node))
+    yield from root.walk(Reach.OUTSIDE_MODELS)
+
+
+def _only_validated_by_pydantic(root: Node) -> Iterator[Node]:
+    """Yield the parts inside pydantic dataclasses. Only a model lets pydantic serialize its parts too."""
+    for owner in root.walk():
+        if isinstance(owner, PydanticClass) and not isinstance(owner, Model):
+            for child in owner.children:
+                yield from child.walk(Reach.OUTSIDE_MODELS)
 
 
 def check_constraints(argument: Node) -> None:
