@@ -94,7 +94,7 @@ class MethodCodec:
             self.encode_call = in_one_buffer(self.encode_call)
         streamed = spec.stream_parameter
         # Secrets keep their values in everything that a client sends. They are masked in results and errors.
-        self.items_in: Plan | None = plan_of_items(streamed.type, reveal=True) if streamed else None
+        self.items_in: Plan | None = plan_of_items(streamed.type, is_request=True) if streamed else None
         self.items_out: Plan | None = plan_of_items(spec.result) if spec.kind.streams_out else None
         self.errors: dict[str, ErrorCodec] = {
             raised.__name__: ErrorCodec(raised, stored=stored) for raised in spec.raises

@@ -139,7 +139,9 @@ def check_computed_values(declared: Any, result: Any, copy: bytes) -> None:
     if before == copied:
         return
     # A field that reads a clock or a random number also differs between two encodings of the original.
-    for path, _ in (before & _json_leaves(declared, result)) - copied:
+    stable = before & _json_leaves(declared, result)
+    if lost := stable - copied:
+        path, _ = next(iter(lost))
         raise MessageError(
             f"a copy of the result has no private attributes or subclasses, which changes {_name_of(path)}; "
             "store the input of that value in a declared field, which can have exclude=True"

@@ -18,7 +18,7 @@ from rpcfw._core.codec.common.errors import MessageError, MessageTooLarge
 from rpcfw._core.codec.common.functions import Buffer, Encoded
 from rpcfw._core.codec.common.packing import encode_revealing, encode_value
 from rpcfw._core.codec.limits.bounds import GUARDED_BYTES
-from rpcfw._core.codec.plan import Plan, json_encoder, plan_of, plan_of_items, size_of
+from rpcfw._core.codec.plan import Plan, json_encoder, plan_of, plan_of_items, plan_of_request, size_of
 from rpcfw._core.codec.send.json import encode_json
 
 __all__ = [
@@ -36,5 +36,6 @@ __all__ = [
     "plan_of",
     "plan_of_arguments",
     "plan_of_items",
+    "plan_of_request",
     "size_of",
 ]

@@ -243,6 +243,11 @@ def plan_of(
     return _plan(node_of(declared), reveal, reducer_for(stored, names_members, reveal=reveal))
 
 
+def plan_of_request(declared: object) -> Plan:
+    """Return the plan for a part of a request, which sends the values of secrets and validates the rows of tables."""
+    return plan_of(declared, reveal=True)
+
+
 @per_node
 def _plan(node: Node, reveal: bool, reducer: Reducer) -> Plan:
     def build_encoder() -> Convert:
@@ -313,11 +318,12 @@ def _json_encoder(node: Node) -> Convert:
     return built(lambda: json_writer(node), node)
 
 
-def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
+def plan_of_items(item: Any, *, is_request: bool = False) -> Plan:
     """Return the codec for a stream's item type. It encodes one item at a time, and decodes arrays of items."""
-    batch = plan_of(list[item], reveal=reveal)
+    plan_for = plan_of_request if is_request else plan_of
+    batch = plan_for(list[item])
     # An item must be one buffer, but the plan of `bytes` returns a list of buffers for a large value.
-    encode = encode_value if item is bytes else plan_of(item, reveal=reveal).encode
+    encode = encode_value if item is bytes else plan_for(item).encode
     if node_of(item).holds(is_array):
         encode = in_one_buffer(encode)
     return Plan(
@@ -327,8 +333,8 @@ def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
         batch.decode_small,
         list[item],
         decode_unlimited=batch.decode_stored,
-        is_reply=not reveal,
-        is_request=reveal,
+        is_reply=not is_request,
+        is_request=is_request,
     )
 
 

@@ -79,11 +79,15 @@ class VersionCheck:
         arguments = ",".join([f"{name}:{self._numbers[name]}" for name in names])
         return _ENCODED_HEADER, (self._start + arguments).encode()
 
-    def settle(self, trailer: str) -> bool:
-        """Record the server's answer, and return whether later calls need no check."""
+    def record_answer(self, trailer: str) -> None:
+        """Record which parameters the server has."""
         known = trailer.split(",")
         self._unknown = [name for name, number in self._numbers.items() if number not in known]
-        return not self._unknown
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether calls need the check, because the server has not answered yet or lacks a parameter."""
+        return self._unknown is None or bool(self._unknown)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -123,7 +127,8 @@ def _verdict(codec: ProtoMethod, header: str) -> Verdict:
     # A server that does not know the header sees it as metadata, which it may forward with calls of other methods.
     if path != digest(codec.path):
         return Verdict()
-    if type(codec) is not ProtoMethod:  # a standard method, such as a health check, has no Python interface
+    has_interface = type(codec) is ProtoMethod  # standard methods, such as health checks, use a subclass
+    if not has_interface:
         return Verdict()
     spec = codec.spec
     if key := moved_member(spec.enum_members, _parse_members(members)):

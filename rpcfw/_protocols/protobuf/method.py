@@ -12,7 +12,7 @@ from google.protobuf import json_format
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.budget import LARGE_BYTES
-from rpcfw._core.codec import MessageError, MessageTooLarge, Plan, plan_of
+from rpcfw._core.codec import MessageError, MessageTooLarge, Plan, plan_of, plan_of_request
 from rpcfw._core.codec.limits.json import check_json
 from rpcfw._core.codec.limits.protobuf import json_costs
 from rpcfw._core.custom_types.message_pools import TypeFinder
@@ -141,7 +141,7 @@ class ProtoMethod:
             return
         declared = self._types[0]
         encode, decode = _whole(
-            self.descriptor.input_type, forms.of(node_of(declared)), plan_of(declared, reveal=True), _REQUESTS
+            self.descriptor.input_type, forms.of(node_of(declared)), plan_of_request(declared), _REQUESTS
         )
         self.encode_item = encode
         self.decode_item = decode
@@ -171,7 +171,7 @@ class ProtoMethod:
         if self.has_header:
             # The first message may carry only the other arguments, so a missing item is not an error.
             item.members[0] = dataclasses.replace(item.members[0], default=lambda: NO_ITEM)
-        plan = plan_of(spec.parameters[at].type, reveal=True)
+        plan = plan_of_request(spec.parameters[at].type)
         self.encode_item, self.decode_item = _last_field_codec(request, item, plan, _REQUESTS)
 
     def _build_result(self) -> None:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from rpcfw._core.codec import MessageError, encode_json, plan_of
+from rpcfw._core.codec import MessageError, encode_json, plan_of_request
 from rpcfw._core.interface import Parameter
 from rpcfw._protocols.http.encodings import JSON, MSGPACK, Encoding, as_utf8, text_decoder
 from rpcfw._protocols.http.errors import HttpError
@@ -66,7 +66,7 @@ class BodyReader:
         self._decode_whole: Callable[[bytes], Any] | None = None
         self._whole_key = ""
         if body.whole is not None:
-            self._decode_whole = plan_of(body.whole.type, reveal=True).json_decoder()
+            self._decode_whole = plan_of_request(body.whole.type).json_decoder()
             self._whole_key = identifier(body.whole)
 
     def normalized(self, body: bytes, media_type: str, charset: str) -> bytes:
