@@ -5,9 +5,10 @@ An error's message can contain argument values or a token, so the log only has a
 
 from __future__ import annotations
 
+from rpcfw._core.failures.details import UNKNOWN_ARGUMENT
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
-from rpcfw.errors import Code
+from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
 
@@ -18,6 +19,15 @@ _REASONS = {
     Code.UNIMPLEMENTED: "the server does not provide it as a one-way method",
     Code.RESOURCE_EXHAUSTED: "it exceeded a limit, such as a rate or concurrency limit",
 }
+
+
+def version_reason(error: RpcError) -> str:
+    """Describe the rejection of a request by the check between versions. Return "" for any other rejection."""
+    if UNKNOWN_ARGUMENT in error.details:
+        return "it sets a parameter that this server lacks; upgrade the server first"
+    if error.code is Code.FAILED_PRECONDITION:
+        return "a field or an enum member has another number in its client"
+    return ""
 
 
 def log_lost_call(path: str, code: Code, reason: str = "", *, is_known: bool = True) -> None:

@@ -150,6 +150,7 @@ async def test_a_one_way_grpc_call_is_logged_as_lost_and_later_ones_fail(caplog)
         stub = client.stub(New)
         await stub.forget("ada", dry_run=True)
         await until(lambda: "tests.Accounts/forget" in caplog.text)
+        assert "sets a parameter that this server lacks" in caplog.text
         await stub.delete("bob")  # the rejection has arrived before this reply
         with refused(LACKS):
             await stub.forget("ada", dry_run=True)

@@ -413,6 +413,16 @@ async def test_a_provider_may_read_its_query_parameter_from_the_request(caplog):
     assert "declare the parameter on the method" in caplog.text
 
 
+@pytest.mark.parametrize(("part", "status"), [("headers", 400), ("cookies", 400), ("url", 200)])
+async def test_only_reading_the_query_allows_the_parameter_of_a_provider(part, status, caplog):
+    def read(skip: int = 0):
+        getattr(http.current_request(), part)
+
+    async with serving(service_of(http.get("/x"), int, None, (0, rpcfw.Depends(read)))) as site:
+        assert [(await site.ask("GET /x?skip=5")).status for _ in range(2)] == [status] * 2
+    assert status == 400 or "declare the parameter on the method" in caplog.text
+
+
 async def test_an_embedded_model_with_a_field_of_the_same_name_must_be_wrapped():
     model = pydantic.create_model("Nested", a=(dict[str, int], {}), limit=(int, 0))
     async with serving(service_of(http.post("/x"), Annotated[model, Body(embed=True)])) as site:
