@@ -17,7 +17,6 @@ import typer
 from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
 from rpcfw._cli.options import DebugOption, JsonOption, TimeoutOption
 from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, say, to_json
-from rpcfw._core.text.addresses import as_url
 
 if TYPE_CHECKING:
     from rpcfw.config.rules.matching import RuleKey
@@ -364,8 +363,7 @@ def _value_of(words: list[str]) -> Any:
         if subkey:
             table.setdefault(field, {})[subkey] = text
         elif field in ("addresses", "methods"):
-            # `as_url` adds tcp:// to host:port, and leaves method names unchanged.
-            table.setdefault(field, []).extend(map(as_url, text.split(",")))
+            table.setdefault(field, []).extend(text.split(","))
         else:
             table[field] = text if field == "version" else _json_or_text(text)
     return table
