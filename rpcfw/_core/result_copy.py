@@ -28,6 +28,7 @@ from rpcfw._core.codec.common.packing import encode_value
 from rpcfw._core.codec.plan import in_one_buffer
 from rpcfw._core.codec.send.json import with_declared_scalars, with_untyped_json
 from rpcfw._core.codec.send.undeclared import MessageReplacer, is_untyped, may_hold_untyped_messages
+from rpcfw._core.codec.send.untyped_dataclasses import FOR_MSGPACK
 from rpcfw._core.hints import SETS
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Node, PydanticClass, Record, node_of, per_node
@@ -81,7 +82,7 @@ def encode_copy(declared: Any, result: Any) -> bytes:
 
 
 def _as_sent(message: object) -> object:
-    return msgspec.msgpack.decode(encode_value(message))
+    return msgspec.msgpack.decode(encode_value(FOR_MSGPACK.replace(message)))
 
 
 def encode_copy_for_json(declared: Any, result: Any, copy: bytes) -> bytes:

@@ -1,7 +1,10 @@
 """An object with fields that was assigned to a field of another type, such as `str`, is not sent."""
 
+import collections
 import dataclasses
+import decimal
 import logging
+import uuid
 from collections.abc import AsyncIterator
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -14,7 +17,8 @@ from typing_extensions import TypedDict
 
 import rpcfw
 from rpcfw._core.codec import MessageError, plan_of
-from rpcfw._core.codec.plan import json_encoder
+from rpcfw._core.codec.plan import json_encoder, plan_of_items
+from rpcfw._core.method_codec import ErrorCodec
 from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
@@ -96,18 +100,140 @@ def test_an_instance_of_a_subclass():
     assert_rejected(list[base], [post] * 40)
 
 
-@pytest.mark.parametrize(
+STRAYS = pytest.mark.parametrize("stray", [Account(), AccountDataclass(), AccountStruct()], ids=type)
+POSTS = pytest.mark.parametrize(
     "cls",
     [
         dataclasses.make_dataclass("Post", [("author", str)]),
-        msgspec.defstruct("Post", [("author", str)]),
-        NamedTuple("Post", [("author", str)]),
-        TypedDict("Post", {"author": str}),
+        dataclasses.make_dataclass("SlotsPost", [("author", str)], slots=True),
+        pydantic.dataclasses.dataclass(dataclasses.make_dataclass("PydanticPost", [("author", str)])),
+        msgspec.defstruct("StructPost", [("author", str)]),
+        msgspec.defstruct("ArrayPost", [("author", str)], array_like=True),
+        NamedTuple("TuplePost", [("author", str)]),
+        TypedDict("DictPost", {"author": str}),
     ],
+    ids=lambda cls: cls.__name__,
 )
-def test_a_model_in_a_type_without_models(cls):
-    assert_rejected(cls, cls(author=Account()))
-    assert_rejected(list[str], [Account()])
+
+
+def with_author(cls, author):
+    if not dataclasses.is_dataclass(cls):
+        return cls(author=author)
+    post = cls(author="ann")
+    post.author = author
+    return post
+
+
+def assert_rejected_natively(declared, value):
+    for _ in range(2):
+        with pytest.raises(MessageError, match="assign one of its attributes"):
+            plan_of(declared).encode(value)
+
+
+@STRAYS
+@POSTS
+def test_a_scalar_field_of_another_class(cls, stray):
+    post, good = with_author(cls, stray), with_author(cls, "ann")
+    assert_rejected(cls, post)
+    assert_rejected(list[cls], [good] * 40 + [post])
+    assert_rejected(list[cls], collections.deque([post]))
+    assert_rejected(dict[str, cls | None], {"a": None, "b": post})
+    assert_rejected(tuple[cls, type(stray), Any], (post, stray, stray))
+    if not issubclass(cls, msgspec.Struct):
+        page = create_model("Page", post=cls)
+        assert_rejected(page, page.model_construct(post=post))
+
+
+@STRAYS
+@POSTS
+def test_a_value_that_is_reduced(cls, stray):
+    post = with_author(cls, stray)
+    page = dataclasses.make_dataclass("Page", [("post", cls), ("title", str)])
+    stored = dataclasses.make_dataclass("StoredPage", [("id", int)], bases=(page,))
+    assert_rejected(page, stored(post, "a", 1))
+    assert_rejected(page, stored(with_author(cls, "ann"), stray, 1))
+    assert_rejected(page, {"post": post, "title": "a"})
+    assert_rejected(list[page], [{"post": post, "title": "a"}] * 40)
+
+
+@STRAYS
+def test_a_collection_of_scalars(stray):
+    assert_rejected(list[str], ["a", stray])
+    assert_rejected(list[str], collections.deque([stray]))
+    assert_rejected(list[int], [1, stray])
+    assert_rejected(dict[str, str], {"a": stray})
+    assert_rejected(dict[str, list[str]] | None, {"a": [stray]})
+    assert_rejected(tuple[int, str], (decimal.Decimal(1), stray))
+    assert_rejected(tuple[str, Any], (stray, 1))
+
+
+@STRAYS
+def test_a_scalar_beside_a_declared_class(stray):
+    both = dataclasses.make_dataclass("Both", [("owner", type(stray)), ("tags", list[str]), ("name", str)])
+    assert_rejected(both, both(stray, [], stray))
+    assert_rejected(both, both(stray, [stray], "a"))
+    assert_rejected_natively(type(stray) | list[str], [stray])
+    model = create_model("Pair", pair=tuple[Account, str])
+    assert_rejected(model, model.model_construct(pair=(Account(), stray)))
+
+
+def test_a_key():
+    key = dataclasses.make_dataclass("Key", [("password_hash", str)], frozen=True)("5f4dcc3b")
+    assert_rejected_natively(dict[str, int], {key: 1})
+    assert_rejected_natively(dict[str, Any], {key: 1})
+    assert_rejected_natively(dict[str, Account], {key: Account()})
+    assert_rejected_natively(dict[str, Account], {key: {}})
+
+
+@STRAYS
+def test_a_stream_of_bytes(stray):
+    encode = plan_of_items(bytes).encode
+    for size in (0, 255, 256, 65_535, 65_536):
+        assert encode(bytes(size)) == msgspec.msgpack.encode(bytes(size))
+    assert msgspec.msgpack.decode(encode(bytearray(100_000))) == bytes(100_000)
+    with pytest.raises(MessageError):
+        encode(stray)
+
+
+@STRAYS
+def test_a_field_of_a_declared_error(stray):
+    refused = dataclasses.make_dataclass("Refused", [("user", str)], bases=(Exception,))
+    assert b"ann" in ErrorCodec(refused).encode(refused("ann"))
+    with pytest.raises(MessageError, match="user"):
+        ErrorCodec(refused).encode(refused(stray))
+
+
+@POSTS
+@pytest.mark.parametrize("author", ["ann", "é" * 5000, None, 5, 1.5, uuid.UUID(int=1)], ids=type)
+def test_another_scalar_is_sent(cls, author):
+    posts = [with_author(cls, author)] * 20
+    assert plan_of(list[cls]).encode(posts) == msgspec.msgpack.encode(posts)
+
+
+def test_plain_data_is_encoded_as_by_msgspec():
+    deep = 1
+    for _ in range(20):
+        deep = {"a": [deep]}
+    numbers = {str(number): number for number in range(-40, 70_000)}
+    for part in ({}, {1: 2}, {"é": [b"a", True, None, 2**64 - 1]}, numbers, deep, (1, 2)):
+        assert plan_of(dict[str, Any]).encode({"a": part}) == msgspec.msgpack.encode({"a": part})
+
+
+def test_a_dataclass_with_computed_or_further_attributes():
+    @dataclasses.dataclass
+    class Post:
+        author: str
+        title: str = dataclasses.field(init=False, default="untitled")
+
+    @dataclasses.dataclass
+    class Note:
+        author: str
+
+    note = Note("ann")
+    note.account = Account()
+    for value in (Post("ann"), note):
+        assert plan_of(type(value)).encode(value) == msgspec.msgpack.encode(value)
+    assert_rejected(Post, Post(AccountDataclass()))
 
 
 async def test_the_call_fails_and_only_the_log_names_the_field(caplog):

@@ -23,6 +23,7 @@ from rpcfw._core.codec.plan import (
     BINARY_HEAD_BYTES,
     LARGE_BYTES,
     Plan,
+    before_storing,
     binary_head,
     built,
     is_for_requests,
@@ -39,6 +40,7 @@ from rpcfw._core.codec.send.conform import narrower
 from rpcfw._core.codec.send.exact import POSITIONS, if_exact
 from rpcfw._core.codec.send.json import check_representable
 from rpcfw._core.codec.send.msgpack import Reducer
+from rpcfw._core.codec.send.strays import strays_checker
 from rpcfw._core.speedups.choice import records
 from rpcfw._core.tree import Node, node_of
 from rpcfw._core.tree.traits import is_array
@@ -173,6 +175,12 @@ def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, reducer: 
         if binaries:
             encode = _without_copying(names, encode, write)
         encode = _reducing(names, nodes, reducer, encode, encode, reveal)
+        if not reveal:  # the fields of an error are part of a reply
+            steps = [
+                strays_checker(node) if reducer.rejects_strays else before_storing(node, reducer, reveal)
+                for node in nodes
+            ]
+            encode = then(_each_argument(names, steps, reducer, reveal), encode)
         has_arrays = any(node.holds(is_array) for node in nodes)
         # An error, which reveals no secrets, is sent after the handler has returned, so its arrays must be copied.
         return sending_arrays(encode, borrow=reveal) if has_arrays else encode

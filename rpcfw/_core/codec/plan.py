@@ -18,6 +18,7 @@ from typing import Any
 from rpcfw._core.codec.common.arrays import sending_arrays
 from rpcfw._core.codec.common.errors import MessageError
 from rpcfw._core.codec.common.functions import Buffer, Convert, Encoded, on_first_use, same, then
+from rpcfw._core.codec.common.marks import with_prefixes
 from rpcfw._core.codec.common.packing import encode_revealing, encode_value
 from rpcfw._core.codec.common.requests import for_requests
 from rpcfw._core.codec.receive.explanations import explain_decoding, with_exclusion_advice
@@ -27,10 +28,18 @@ from rpcfw._core.codec.receive.targets import DataDialect, converter_of
 from rpcfw._core.codec.send.conform import narrower
 from rpcfw._core.codec.send.exact import if_exact
 from rpcfw._core.codec.send.explanations import explain_encoding
-from rpcfw._core.codec.send.json import check_custom_types, check_representable, json_writer
+from rpcfw._core.codec.send.json import (
+    check_custom_types,
+    check_representable,
+    json_writer,
+    with_declared_scalars,
+)
 from rpcfw._core.codec.send.msgpack import Purpose, Reducer
 from rpcfw._core.codec.send.stand_ins import revealing
-from rpcfw._core.codec.send.strays import reply_encoder, strays_checker
+from rpcfw._core.codec.send.strays import encode_reply, exact_encoder, strays_checker
+from rpcfw._core.codec.send.undeclared import MessageReplacer, is_untyped
+from rpcfw._core.codec.send.untyped_dataclasses import FOR_MSGPACK, DataclassReplacer, dump_dataclass
+from rpcfw._core.speedups.choice import records
 from rpcfw._core.tree import (
     Anything,
     Choice,
@@ -51,6 +60,7 @@ LARGE_BYTES = 64 * 1024
 """A bytes value of at least this size is sent without being copied into the message."""
 BINARY_HEAD_BYTES = 5
 """The size of the result of `binary_head`: the type byte of msgpack's bin 32, and a four-byte length."""
+_FOR_DATA = DataclassReplacer(then(dump_dataclass, with_prefixes), enters_models=True)
 _decodable = weakref.WeakSet[Node]()
 """The types for which a decoder has been built."""
 
@@ -112,7 +122,7 @@ class Plan:
         It raises PlacedError for an invalid value.
         """
         reduce = _reducing(self.node, Reducer(), same, finish, reveal)
-        return reduce if reveal else then(strays_checker(self.node), reduce)
+        return reduce if reveal else then(strays_checker(self.node), reduce, _FOR_DATA.of(self.node))
 
     def conformer(self, *, reveal: bool) -> Convert:
         """Return a function that turns the dicts, rows and subclasses in a value into their declared classes."""
@@ -171,7 +181,19 @@ def writer_of(nodes: Sequence[Node], reducer: Reducer, reveal: bool) -> Callable
     """Return the msgpack encoder for exact or reduced values of some types."""
     if reveal:
         return encode_revealing
-    return reply_encoder(nodes) if reducer.purpose is Purpose.SEND else encode_value
+    if reducer.purpose is not Purpose.SEND:
+        return encode_value
+    may_hide = any(FOR_MSGPACK.of(node) is not same for node in nodes)
+    return then(FOR_MSGPACK.replace, encode_reply) if may_hide else encode_reply
+
+
+def before_storing(node: Node, reducer: Reducer, reveal: bool) -> Convert:
+    """Return the first step for a stored copy of a reply, in which an untyped dataclass becomes a dict for good."""
+    if reveal or reducer.purpose is Purpose.SEND or not node.holds(is_untyped):
+        return same
+    serialize = MessageReplacer(FOR_MSGPACK.replace, FOR_MSGPACK.replace).of(node)
+    # The search ignores types, so it also finds declared dataclasses. Those must keep their values in a copy.
+    return lambda value: serialize(with_declared_scalars(node)(value)) if FOR_MSGPACK.finds(value) else value
 
 
 def built(build: Callable[[], Convert], *nodes: Node) -> Convert:
@@ -247,7 +269,10 @@ def plan_of(
 def _plan(node: Node, reveal: bool, reducer: Reducer) -> Plan:
     def build_encoder() -> Convert:
         write = writer_of([node], reducer, reveal)
-        encode = _reducing(node, reducer, write, write, reveal)
+        write_exact = exact_encoder(node, write) if reducer.rejects_strays else write
+        encode = then(
+            before_storing(node, reducer, reveal), _reducing(node, reducer, write_exact, write, reveal)
+        )
         if node.holds(is_array):
             return sending_arrays(encode)
         return _without_copying(encode) if node.declared is bytes else encode
@@ -275,7 +300,8 @@ def reducer_for(stored: bool, names_members: bool, *, reveal: bool) -> Reducer:
     """Return the reducer for values that are sent, or for those that are stored."""
     if stored:
         return Reducer(Purpose.STORE, names_members)
-    return Reducer(Purpose.SEND, names_members, converts_numbers=not reveal)  # only requests reveal secrets
+    is_reply = not reveal  # only requests reveal secrets
+    return Reducer(Purpose.SEND, names_members, converts_numbers=is_reply, rejects_strays=is_reply)
 
 
 def _reducing(node: Node, reducer: Reducer, on_exact: Convert, on_reduced: Convert, reveal: bool) -> Convert:
@@ -316,8 +342,11 @@ def _json_encoder(node: Node) -> Convert:
 def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
     """Return the codec for a stream's item type. It encodes one item at a time, and decodes arrays of items."""
     batch = plan_of(list[item], reveal=reveal)
-    # An item must be one buffer, but the plan of `bytes` returns a list of buffers for a large value.
-    encode = encode_value if item is bytes else plan_of(item, reveal=reveal).encode
+    encode = plan_of(item, reveal=reveal).encode
+    if item is bytes:  # an item must be one buffer, but the plan returns a list of buffers for a large value
+        encode = encode_value if reveal else if_exact({bytes: None}, encode_value, encode)
+        if records is not None:
+            encode = functools.partial(records.encode_bytes, encode)
     if node_of(item).holds(is_array):
         encode = in_one_buffer(encode)
     return Plan(

@@ -4,15 +4,20 @@ rules, and has the same test in Python.
 Each function returns 1 or 0, or -1 with an exception set. A rule or an attribute can run Python code that changes the
 value, so the functions hold a reference to each part while they test it. */
 
-enum { RULE_ITEMS, RULE_VALUES, RULE_POSITIONS, RULE_KEYS, RULE_ATTRIBUTES, RULE_STORED, RULE_FEW_ITEMS, RULE_ENTRIES };
+enum { RULE_ITEMS, RULE_VALUES, RULE_POSITIONS, RULE_KEYS, RULE_ATTRIBUTES, RULE_STORED, RULE_FEW_ITEMS, RULE_ENTRIES,
+       RULE_SLOTS };
 #define FEW 16
 
 static int satisfies(PyObject *rule, PyObject *value, int depth);
+
+/* Return whether a class is `str`, a number or another built-in class whose instances contain nothing. */
+static inline int is_built_in_scalar(PyTypeObject *cls) { return !(cls->tp_flags & (Py_TPFLAGS_HEAPTYPE | Py_TPFLAGS_HAVE_GC)); }
 
 /* Return the rule for a class, or NULL if it is not expected. It is usually the first, which is faster to test. */
 static inline PyObject *rule_for(PyObject *expected, PyTypeObject *cls) {
     PyObject *first, *rule;
     Py_ssize_t at = 0;
+    if (!PyDict_CheckExact(expected) && is_built_in_scalar(cls)) return Py_None; /* AnyScalarRules */
     if (PyDict_Next(expected, &at, &first, &rule) && first == (PyObject *)cls) return rule;
     rule = PyDict_GetItemWithError(expected, (PyObject *)cls);
     if (rule != NULL || PyErr_Occurred()) return rule;
@@ -126,6 +131,18 @@ static int stored_match(PyObject *attributes, PyObject *value, int depth) {
     return result;
 }
 
+static int slots_match(PyObject *slots, PyObject *value, int depth) {
+    int result = 1;
+    for (Py_ssize_t i = 0; result > 0 && i < PyList_GET_SIZE(slots); i++) {
+        PyObject *pair = PyList_GET_ITEM(slots, i);
+        PyMemberDescrObject *slot = (PyMemberDescrObject *)PyTuple_GET_ITEM(pair, 0);
+        if (!PyObject_TypeCheck(value, PyDescr_TYPE(slot)) || slot->d_member->type != T_OBJECT_EX) return 0;
+        PyObject *part = *(PyObject **)((char *)value + slot->d_member->offset);
+        result = part == NULL ? 0 : matches(PyTuple_GET_ITEM(pair, 1), part, depth);
+    }
+    return result;
+}
+
 static int satisfies(PyObject *rule, PyObject *value, int depth) {
     if (!PyTuple_CheckExact(rule)) {
         PyObject *answer = PyObject_CallOneArg(rule, value);
@@ -143,6 +160,7 @@ static int satisfies(PyObject *rule, PyObject *value, int depth) {
     case RULE_KEYS: return keys_match(details, value, depth);
     case RULE_ATTRIBUTES: return attributes_match(details, value, depth);
     case RULE_STORED: return stored_match(details, value, depth);
+    case RULE_SLOTS: return slots_match(details, value, depth);
     }
     PyErr_SetString(PyExc_ValueError, "unknown kind of rule");
     return -1;

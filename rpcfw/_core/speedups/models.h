@@ -1,4 +1,4 @@
-/* A fast encoder for pydantic models made of numbers, short strings, lists and other such models.
+/* A fast encoder for pydantic models and dataclasses made of numbers, short strings, lists, dicts and other such classes.
 
 It writes the same bytes as msgspec. Each function returns 0, with or without an exception set, if it does not handle
 a value. The caller then passes the whole model to msgspec, which alone defines what can be sent. */
@@ -9,13 +9,8 @@ typedef struct {
     char *start;
     size_t size, room;
     PyObject *known; /* {class: (names, marked names, is simple, is nested, are plain)} */
-    int checks_plain; /* whether a plain field must not hold a model; see rpcfw/_core/codec/send/strays.py */
+    int checks_plain; /* whether a plain field must not hold a record; see rpcfw/_core/codec/send/strays.py */
 } Output;
-
-/* Return whether a value is a string, a number or another built-in object that contains nothing. */
-static inline int is_built_in_scalar(PyObject *value) {
-    return !(Py_TYPE(value)->tp_flags & (Py_TPFLAGS_HEAPTYPE | Py_TPFLAGS_HAVE_GC));
-}
 
 /* Return whether the field at `place` is plain, given the entry of its model in the table of known classes. */
 static inline int is_plain_field(PyObject *known, Py_ssize_t place) {
@@ -23,7 +18,7 @@ static inline int is_plain_field(PyObject *known, Py_ssize_t place) {
 }
 
 /* Write `head`, then `number` in `width` bytes, and leave room for `more` bytes. */
-static inline int put(Output *out, unsigned head, uint64_t number, int width, size_t more) {
+static inline Py_ALWAYS_INLINE int put(Output *out, unsigned head, uint64_t number, int width, size_t more) {
     if (out->room - out->size < 9 + more) {
         char *larger = PyMem_Realloc(out->start, out->room = 2 * out->room + 500 + more);
         if (larger == NULL) return 0;
@@ -37,10 +32,10 @@ static inline int put(Output *out, unsigned head, uint64_t number, int width, si
 }
 
 /* Write a string. `is_marked` adds the marker from rpcfw/_core/codec/common/marks.py. */
-static inline int put_text(Output *out, PyObject *value, int is_marked) {
-    if (PyUnicode_GET_LENGTH(value) > MAX_TEXT) return 0;
-    Py_ssize_t length;
-    const char *bytes = PyUnicode_AsUTF8AndSize(value, &length);
+static inline Py_ALWAYS_INLINE int put_text(Output *out, PyObject *value, int is_marked) {
+    Py_ssize_t length = PyUnicode_GET_LENGTH(value);
+    if (length > MAX_TEXT) return 0;
+    const char *bytes = PyUnicode_IS_COMPACT_ASCII(value) ? PyUnicode_DATA(value) : PyUnicode_AsUTF8AndSize(value, &length);
     if (bytes == NULL) return 0;
     size_t size = (size_t)length;
     if (!(is_marked    ? put(out, 0xDB, size, 4, size)
@@ -76,17 +71,36 @@ static int put_model(Output *out, PyObject *model, int depth) {
     PyObject *name, *value, *known = PyDict_GetItemWithError(out->known, (PyObject *)Py_TYPE(model));
     if (known == NULL || PyTuple_GET_ITEM(known, 2) != Py_True) return 0;
     PyObject *names = PyTuple_GET_ITEM(known, 0), *fields = PyObject_GenericGetDict(model, NULL);
-    PyObject *given = fields == NULL ? NULL : PyObject_GenericGetAttr(model, fields_set_name);
+    int is_dataclass = PyTuple_GET_ITEM(known, 1) == Py_None; /* it has no unset fields to mark */
+    PyObject *given = fields == NULL || is_dataclass ? NULL : PyObject_GenericGetAttr(model, fields_set_name);
     Py_ssize_t at = 0, count = PyTuple_GET_SIZE(names);
-    int fits = given != NULL && PySet_CheckExact(given) && PyDict_CheckExact(fields) && PyDict_GET_SIZE(fields) == count &&
-               put_size(out, 0x80, 0xDE, (uint64_t)count);
+    int fits = (is_dataclass ? fields != NULL : given != NULL && PySet_CheckExact(given)) && PyDict_CheckExact(fields) &&
+               PyDict_GET_SIZE(fields) == count && put_size(out, 0x80, 0xDE, (uint64_t)count);
     for (Py_ssize_t i = 0; fits && i < count; i++) {
-        int is_set = has_name(given, PyTuple_GET_ITEM(names, i));
+        int is_set = is_dataclass ? 1 : has_name(given, PyTuple_GET_ITEM(names, i));
         fits = is_set >= 0 && PyDict_Next(fields, &at, &name, &value) && name == PyTuple_GET_ITEM(names, i) &&
                put_text(out, name, !is_set) && put_value(out, value, out->checks_plain && is_plain_field(known, i), depth);
     }
     Py_XDECREF(given);
     Py_XDECREF(fields);
+    return fits;
+}
+
+static int put_dict(Output *out, PyObject *dict, int is_plain, int depth) {
+    PyObject *key, *value;
+    Py_ssize_t at = 0, count = PyDict_GET_SIZE(dict);
+    int fits = put_size(out, 0x80, 0xDE, (uint64_t)count);
+    for (Py_ssize_t i = 0; fits && i < count; i++)
+        fits = PyDict_Next(dict, &at, &key, &value) && PyUnicode_CheckExact(key) && put_text(out, key, 0) &&
+               put_value(out, value, is_plain, depth);
+    return fits;
+}
+
+static int put_list(Output *out, PyObject *list, int is_plain, int depth) {
+    Py_ssize_t count = PyList_GET_SIZE(list);
+    int fits = put_size(out, 0x90, 0xDC, (uint64_t)count);
+    for (Py_ssize_t i = 0; fits && i < count; i++)
+        fits = PyList_GET_SIZE(list) == count && put_value(out, PyList_GET_ITEM(list, i), is_plain, depth);
     return fits;
 }
 
@@ -109,23 +123,47 @@ static int put_value(Output *out, PyObject *value, int is_plain, int depth) {
     }
     if (value == Py_None || PyBool_Check(value)) return put(out, value == Py_None ? 0xC0 : 0xC2 + (value == Py_True), 0, 0, 0);
     if (depth > 16) return 0;
-    if (is_plain && !PyList_CheckExact(value)) return 0;
     Py_INCREF(value); /* a finalizer may change the containing object */
-    int is_list = PyList_CheckExact(value);
-    Py_ssize_t count = is_list ? PyList_GET_SIZE(value) : 0;
-    int fits = is_list ? put_size(out, 0x90, 0xDC, (uint64_t)count) : put_model(out, value, depth + 1);
-    for (Py_ssize_t i = 0; fits && i < count; i++)
-        fits = PyList_GET_SIZE(value) == count && put_value(out, PyList_GET_ITEM(value, i), is_plain, depth + 1);
+    int fits = PyList_CheckExact(value)   ? put_list(out, value, is_plain, depth + 1)
+               : PyDict_CheckExact(value) ? put_dict(out, value, is_plain, depth + 1)
+                                          : !is_plain && put_model(out, value, depth + 1);
     Py_DECREF(value);
     return fits;
 }
 
-/* Return a model as a `msgspec.Raw`. Returns NULL without an exception if msgspec must encode it. */
-static PyObject *as_raw(PyObject *model, PyObject *known, PyObject *raw, PyObject *plain) {
-    Output out = {.known = known, .checks_plain = plain != Py_None};
-    PyObject *data = put_model(&out, model, 0) ? PyBytes_FromStringAndSize(out.start, (Py_ssize_t)out.size) : NULL;
+/* Return the encoding of a value. Returns NULL without an exception if msgspec must encode it. */
+static PyObject *as_bytes(PyObject *value, PyObject *known, int checks_plain) {
+    Output out = {.known = known, .checks_plain = checks_plain};
+    PyObject *data = put_value(&out, value, 0, 0) ? PyBytes_FromStringAndSize(out.start, (Py_ssize_t)out.size) : NULL;
     PyMem_Free(out.start);
     if (data == NULL && PyErr_ExceptionMatches(PyExc_Exception)) PyErr_Clear();
+    return data;
+}
+
+/* Like `as_bytes`, but return a `msgspec.Raw`. */
+static PyObject *as_raw(PyObject *model, PyObject *known, PyObject *raw, PyObject *plain) {
+    PyObject *data = as_bytes(model, known, plain != Py_None);
     if (data != NULL) Py_SETREF(data, PyObject_CallOneArg(raw, data));
+    return data;
+}
+
+/* Encode a value whose plain fields hold no records, and call `otherwise` for any other. Takes (known, otherwise, value). */
+static PyObject *encode_simple(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+    if (count != 3 || !PyDict_Check(given[0])) return PyErr_Format(PyExc_TypeError, "an encoder takes one value");
+    PyObject *data = as_bytes(given[2], given[0], 1);
+    return data != NULL || PyErr_Occurred() ? data : PyObject_CallOneArg(given[1], given[2]);
+}
+
+/* Encode a `bytes` object, and call `otherwise` for any other value. Takes (otherwise, value). */
+static PyObject *encode_bytes(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+    if (count != 2) return PyErr_Format(PyExc_TypeError, "an encoder takes one value");
+    if (!PyBytes_CheckExact(given[1]) || PyBytes_GET_SIZE(given[1]) > UINT16_MAX) return PyObject_CallOneArg(given[0], given[1]);
+    Py_ssize_t size = PyBytes_GET_SIZE(given[1]), width = size <= UINT8_MAX ? 1 : 2;
+    PyObject *data = PyBytes_FromStringAndSize(NULL, 1 + width + size);
+    if (data == NULL) return NULL;
+    char *at = PyBytes_AS_STRING(data);
+    *at++ = (char)(0xC3 + width);
+    while (width--) *at++ = (char)(size >> 8 * width);
+    memcpy(at, PyBytes_AS_STRING(given[1]), (size_t)size);
     return data;
 }

@@ -460,7 +460,7 @@ static PyObject *fields_of_model(PyObject *module, PyObject *const *given, Py_ss
     if (fields != NULL) {
         Py_ssize_t at = 0, fitting = 0, all = PyTuple_GET_SIZE(names);
         while (fitting < all && PyDict_Next(fields, &at, &name, &value) && name == PyTuple_GET_ITEM(names, fitting)) {
-            int is_tested = !is_built_in_scalar(value) && plain != Py_None && is_plain_field(known, fitting);
+            int is_tested = !is_built_in_scalar(Py_TYPE(value)) && plain != Py_None && is_plain_field(known, fitting);
             if (is_tested && matches(plain, value, 0) <= 0) break;
             fitting++;
         }
@@ -482,6 +482,8 @@ static PyMethodDef functions[] = {
     {"decode_message", (PyCFunction)decode_message, METH_FASTCALL, "Decode a protobuf message."},
     {"encode_message", (PyCFunction)encode_message, METH_FASTCALL, "Encode a protobuf message."},
     {"encode_arguments", (PyCFunction)encode_arguments, METH_FASTCALL, "Encode a tuple of arguments."},
+    {"encode_bytes", (PyCFunction)encode_bytes, METH_FASTCALL, "Encode a bytes object."},
+    {"encode_simple", (PyCFunction)encode_simple, METH_FASTCALL, "Encode numbers, strings, lists, dicts and dataclasses."},
     {"fields_of_model", (PyCFunction)fields_of_model, METH_FASTCALL, "Return the fields of a pydantic model as a dict."},
     {"if_exact", (PyCFunction)if_exact, METH_FASTCALL, "Pass a value to one of two functions, depending on its classes."},
     {"is_exact", (PyCFunction)is_exact, METH_FASTCALL, "Return whether a value has exactly the expected classes."},

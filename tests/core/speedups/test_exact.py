@@ -7,7 +7,7 @@ import types
 import pytest
 
 from rpcfw._core.codec.send import exact
-from rpcfw._core.codec.send.exact import ATTRIBUTES, ITEMS, KEYS, POSITIONS, STORED, VALUES
+from rpcfw._core.codec.send.exact import ATTRIBUTES, ITEMS, KEYS, POSITIONS, SLOTS, STORED, VALUES
 
 Row = types.SimpleNamespace
 
@@ -25,6 +25,14 @@ class Lazy:
         return self.result
 
 
+class Slotted:
+    __slots__ = ("a",)
+
+    def __init__(self, *a):
+        if a:
+            (self.a,) = a
+
+
 def rules_around(inner):
     return [
         dict.fromkeys((list, tuple, frozenset), (ITEMS, inner)),
@@ -33,12 +41,23 @@ def rules_around(inner):
         {dict: (KEYS, {"a": inner, "b": None})},
         dict.fromkeys((Row, Lazy), (ATTRIBUTES, [("b", None), ("a", inner)])),
         dict.fromkeys((Row, Lazy), (STORED, [("a", inner)])),
+        dict.fromkeys((Row, Slotted), (SLOTS, [(Slotted.a, inner)])),
     ]
 
 
 def values_around(inner):
     lists = [[inner], [1, inner], (inner, 1), [1, inner, 1]]
-    return [*lists, {"a": inner}, {"b": inner}, {"a": 1, 2: inner}, Row(a=inner), Row(b=inner), Lazy(inner)]
+    return [
+        *lists,
+        {"a": inner},
+        {"b": inner},
+        {"a": 1, 2: inner},
+        Row(a=inner),
+        Row(b=inner),
+        Lazy(inner),
+        Slotted(inner),
+        Slotted(),
+    ]
 
 
 def nested(leaves, around):

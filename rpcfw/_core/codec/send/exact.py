@@ -14,7 +14,7 @@ import itertools
 import operator
 import sys
 from collections.abc import Callable, Iterable
-from typing import Any, Final, TypeAlias
+from typing import Any, ClassVar, Final, TypeAlias
 
 from rpcfw._core.codec.common.functions import Convert
 from rpcfw._core.hints.shape import REQUIRED
@@ -40,6 +40,8 @@ FEW_ITEMS: Final = 6
 """Like `ITEMS`, but the collection must not have more than `FEW` items."""
 ENTRIES: Final = 7
 """A pair with the `Expected` for every key and for every value of a dict."""
+SLOTS: Final = 8
+"""A list of the descriptors of slots, each with the `Expected` for a value that must be in that slot."""
 FEW: Final = 16
 OTHER_CLASSES: Final = type(...)
 """The key of the rule for all classes that have no rule of their own. The class of `...` is only a sentinel."""
@@ -49,6 +51,10 @@ Rule: TypeAlias = tuple[int, Any] | Callable[[Any], object] | None
 Rules: TypeAlias = dict[type, Rule]
 Expected: TypeAlias = Rules | None
 """The classes that a value may have, each with its rule. None allows any value."""
+
+
+class AnyScalarRules(dict[type, Rule]):
+    """Rules that accept every built-in scalar, so the C extension need not look up the class of one."""
 
 
 def never(value: object) -> bool:
@@ -95,6 +101,8 @@ def _is_exact(expected: Expected, value: Any) -> bool:
         return all(
             name in value.__dict__ and _is_exact(inner, value.__dict__[name]) for name, inner in details
         )
+    if kind == SLOTS:
+        return _has_exact_slots(details, value)
     return _has_exact_attributes(details, value)
 
 
@@ -144,6 +152,17 @@ def _has_exact_attributes(attributes: list[tuple[str, Expected]], value: object)
     return True
 
 
+def _has_exact_slots(slots: list[tuple[Any, Expected]], value: object) -> bool:
+    for slot, expected in slots:
+        try:
+            part = slot.__get__(value)
+        except (AttributeError, TypeError):  # the slot is empty, or the class lacks it
+            return False
+        if not _is_exact(expected, part):
+            return False
+    return True
+
+
 def _if_exact(expected: Expected, exact: Convert, otherwise: Convert, value: object) -> object:
     return exact(value) if _is_exact(expected, value) else otherwise(value)
 
@@ -164,6 +183,8 @@ class Policy:
 
     By default, it expects the declared class of every part that is not open.
     """
+
+    rules_class: ClassVar[type[Rules]] = dict
 
     def is_open(self, node: Node) -> bool:
         """Return whether any value of a type can be encoded as it is."""
@@ -218,7 +239,7 @@ class Builder:
             return None
         rules: Rules | None = node.cache.get((Builder, policy), self.made.get((node, policy)))
         if rules is None:
-            rules = self.made[node, policy] = {}
+            rules = self.made[node, policy] = policy.rules_class()
             policy.fill(rules, node, self)
         return rules
 

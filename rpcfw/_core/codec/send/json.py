@@ -67,6 +67,7 @@ from rpcfw._core.codec.send.undeclared import (
     nesting_fields,
     with_loaded_rows,
 )
+from rpcfw._core.codec.send.untyped_dataclasses import DataclassReplacer
 from rpcfw._core.custom_types import ArrayType, MessageType, custom_of
 from rpcfw._core.custom_types.arrays import to_lists
 from rpcfw._core.hints.shape import class_kind_of
@@ -171,7 +172,10 @@ def json_writer(node: Node) -> Convert:
     if node.holds(Anything, Reach.OUTSIDE_MODELS):
         encode_exact = if_exact(_WITHOUT_MODEL_LISTS, encode_finite, _encode_envelope)
     convert = then(Reducer().checker(node), JSON_WRITER.always(node))
-    return if_exact(expectation(node, JSON_WRITER), encode_exact, then(convert, encode_finite))
+    serialize = FOR_JSON.of(node)
+    return if_exact(
+        expectation(node, JSON_WRITER), then(serialize, encode_exact), then(convert, serialize, encode_finite)
+    )
 
 
 @per_node
@@ -187,7 +191,7 @@ def with_untyped_json(node: Node) -> Convert:
 
     The value must be a result of `with_declared_scalars`.
     """
-    return MessageReplacer(_parsed, _parsed_by_pydantic).of(node)
+    return MessageReplacer(then(FOR_JSON.replace, _parsed), _parsed_by_pydantic).of(node)
 
 
 def _parsed_by_pydantic(message: object) -> object:
@@ -250,6 +254,13 @@ def with_options(to_json: Callable[..., bytes], **options: bool) -> Convert:
     """Wrap the `to_json` of a pydantic serializer, to write a result with options such as `exclude_none`."""
     write = functools.partial(to_json, by_alias=True, fallback=_pydantic_fallback, **options)
     return then(with_loaded_rows, write)
+
+
+def _write_dataclass(value: Any) -> object:
+    return msgspec.Raw(with_options(type(value).__pydantic_serializer__.to_json)(value))
+
+
+FOR_JSON = DataclassReplacer(_write_dataclass, enters_models=False)
 
 
 def writer_with_options(node: Node, **options: bool) -> Convert:

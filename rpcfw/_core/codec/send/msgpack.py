@@ -16,6 +16,7 @@ import datetime
 import enum
 import functools
 from collections.abc import Callable, Container, Iterable, Sequence
+from types import GenericAlias
 from typing import Any
 
 import msgspec
@@ -56,7 +57,7 @@ from rpcfw._core.codec.send.records import (
 from rpcfw._core.codec.send.rows import rows_converter
 from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import given_fields, is_revealing
-from rpcfw._core.codec.send.strays import strays_checker
+from rpcfw._core.codec.send.strays import fields_checker, search_before, strays_checker
 from rpcfw._core.custom_types import ArrayType
 from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree import (
@@ -97,6 +98,7 @@ from rpcfw._core.tree.traits import (
     is_datetime,
     is_encoded,
     is_iterable,
+    is_plain,
     is_secret,
     serializers_of,
 )
@@ -130,11 +132,13 @@ class Reducer(Walker, Policy):
         names_members: Whether the members of untagged unions are named. Otherwise, pydantic selects them on arrival.
         converts_numbers: Whether numbers are converted to their declared classes; see `numbers`. This stops at an
             instance, because reading each of its fields would slow down every list of results.
+        rejects_strays: Whether the parts that need no reduction are searched; see `strays`.
     """
 
     purpose: Purpose = Purpose.SEND
     names_members: bool = True
     converts_numbers: bool = False
+    rejects_strays: bool = False
 
     def may_change(self, node: Node, *, in_model: bool = False) -> bool:
         """Return whether the values of a type must be checked before they are encoded."""
@@ -153,6 +157,8 @@ class Reducer(Walker, Policy):
         """Return the function that reduces a value if necessary. Scalars are left for the receiver to validate."""
         if self.is_open(node):
             return same
+        if self.rejects_strays and is_plain(node):
+            return then(dataclasses.replace(self, rejects_strays=False).of(node), strays_checker(node))
         if self.converts_numbers and not self.may_change(node):
             return then(self._keeping_numbers().of(node), numbers_fixer(node))
 
@@ -165,10 +171,16 @@ class Reducer(Walker, Policy):
                 return value if isinstance(value, _SCALAR_CLASSES) else reduce(value)
 
             return if_exact(
-                self.expected(node), same, reduce if self.converts_scalars(node) else unless_scalar
+                self.expected(node),
+                self._kept(node),
+                reduce if self.converts_scalars(node) else unless_scalar,
             )
 
         return on_first_use(build)
+
+    def _kept(self, node: Node) -> Convert:
+        """Return the function for a value that needs no reduction."""
+        return search_before(node, same) if self.rejects_strays else same
 
     def checker(self, node: Node) -> Convert:
         """Return a function that validates and converts a whole message, unless its class is one of the expected."""
@@ -206,7 +218,7 @@ class Reducer(Walker, Policy):
 
     def _unless_unchanged(self, node: Node, reduce: Convert) -> Convert:
         """Wrap `reduce` so that it skips a value whose encoding would not change."""
-        test_all = if_exact(expectation(node, _UnchangedNumbers(self)), same, reduce)
+        test_all = if_exact(expectation(node, _UnchangedNumbers(self)), self._kept(node), reduce)
         if not node.holds(_is_collection):
             return test_all
         # One `Decimal` beside a long list fails the test, so look for it before testing each row of the list.
@@ -411,7 +423,14 @@ class Reducer(Walker, Policy):
         convert_rows = rows_converter(node)
         if convert_rows is same:
             return by_item
-        return then(convert_rows, if_exact(self.expected(node), same, by_item))
+        return then(convert_rows, if_exact(self.expected(node), self._kept(node), by_item))
+
+    def entries(self, node: Entries) -> Convert:
+        """Return the function for a dict."""
+        convert = super().entries(node)
+        if not self.rejects_strays or not is_plain(node.key):
+            return convert
+        return then(convert, strays_checker(node_of(GenericAlias(dict, (str, Any)))))  # only tests the keys
 
     def positions(
         self, converters: Sequence[Convert], container: Callable[[Iterable[object]], object]
@@ -492,6 +511,8 @@ class Reducer(Walker, Policy):
         if self.purpose is Purpose.SEND and has_excluded_fields(node):
             read = _excluding_from_replies(node, read)
         checked = self._checked_fields(node)
+        if self.rejects_strays:
+            read = then(read, fields_checker(node, checked))
         converters = {}
         for field in node.fields:
             if field.name in checked:

@@ -87,6 +87,15 @@ def collection_base(cls: type) -> type | None:
     return None
 
 
+@per_class
+def is_collection(cls: type) -> bool:
+    """Return whether an encoder writes the instances of a class as arrays or maps of their items."""
+    if issubclass(cls, Mapping | list | tuple | set | frozenset):
+        return True
+    is_binary = issubclass(cls, bytearray | memoryview)
+    return issubclass(cls, Collection) and not is_binary and built_in_converter(cls) is list
+
+
 def is_untyped(node: Node) -> bool:
     """Return whether a type is `Any`, or a model that allows any extra field."""
     if isinstance(node, Model):
@@ -112,7 +121,7 @@ def with_loaded_rows(value: object) -> object:
 
 @per_class
 def nesting_fields(cls: type) -> frozenset[str]:
-    """Return the attributes of a class that are sent, and may contain a row."""
+    """Return the attributes of a class that are sent, and may contain a record."""
     if not class_kind_of(cls):
         return frozenset()
     try:
@@ -122,7 +131,7 @@ def nesting_fields(cls: type) -> frozenset[str]:
             each.attribute for each in node.fields if each.node.holds(Record) or each.node.holds(Anything)
         }
     except (TypeError, UnresolvedAnnotation):  # an undeclared class may have types that rpcfw cannot read
-        return frozenset()
+        return frozenset(getattr(cls, "__struct_fields__", None) or getattr(cls, "__dataclass_fields__", ()))
     if isinstance(node, PydanticClass):
         names -= {name for name, info in node.cls.__pydantic_fields__.items() if info.exclude}
     if node.shape.allows_extra:
@@ -261,26 +270,26 @@ class MessageReplacer(Walker):
             steps["__pydantic_extra__"] = inner._untyped
 
         def convert(value: object) -> object:
-            return _with_fields(
-                node, value, {name: step(getattr(value, name)) for name, step in steps.items()}
-            )
+            return with_fields(value, {name: step(getattr(value, name)) for name, step in steps.items()})
 
         return convert
 
-    def _untyped(self, value: object) -> object:
-        if isinstance(value, dict):
+    def _untyped(self, value: Any) -> object:
+        if isinstance(value, Mapping):
             return {key: self._untyped(part) for key, part in value.items()}
-        if isinstance(value, list | tuple | set | frozenset):
+        if is_collection(type(value)):
             return [self._untyped(item) for item in value]
         return self.replace(value) if class_kind_of(type(value)) else value
 
 
-def _with_fields(node: Record, value: Any, fields: dict[str, object]) -> object:
-    if node.class_kind == "named tuple":
+def with_fields(value: Any, fields: dict[str, object]) -> object:
+    """Return a copy of a record in which some attributes have other values. No validator runs."""
+    kind = class_kind_of(type(value))
+    if kind == "named tuple":
         return value._replace(**fields)
     changed = copy.copy(value)
     for name, part in fields.items():
-        if node.class_kind == "struct":
+        if kind == "struct":
             msgspec.structs.force_setattr(changed, name, part)
         elif name in getattr(changed, "__dict__", ()):  # an assignment would mark a row as modified
             vars(changed)[name] = part

@@ -13,6 +13,7 @@ import msgspec
 from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.send.json import (
+    FOR_JSON,
     JSON_WRITER,
     JsonWriter,
     encode_finite,
@@ -92,7 +93,7 @@ class _ExcludingWriter(JsonWriter):
             names = [each.name for each in dataclasses.fields(value)]
             fields = {name: getattr(value, name, msgspec.UNSET) for name in names}
             return {name: self._untyped(part) for name, part in fields.items() if part is not msgspec.UNSET}
-        return value
+        return FOR_JSON.replace(value)
 
 
 def _without_none(fields: dict[str, object]) -> dict[str, object]:

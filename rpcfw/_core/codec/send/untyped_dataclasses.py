@@ -1,0 +1,113 @@
+"""Lets pydantic write a pydantic dataclass in a reply's `Any`, if that has serializers or excluded fields.
+
+msgspec writes any dataclass itself, without calling a hook, so it would send the fields that pydantic hides. The search
+here runs on the data for an encoder, in which the dataclasses with declared types have already been serialized.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from rpcfw._core.codec.common.dumping import dump
+from rpcfw._core.codec.common.functions import Convert, same
+from rpcfw._core.codec.send.exact import ATTRIBUTES, ITEMS, VALUES, AnyScalarRules, Rule, is_exact, never
+from rpcfw._core.codec.send.undeclared import (
+    collection_base,
+    fill_on_first_use,
+    is_collection,
+    is_untyped,
+    nesting_fields,
+    with_fields,
+)
+from rpcfw._core.hints import UnresolvedAnnotation
+from rpcfw._core.hints.shape import class_kind_of, is_pydantic_dataclass
+from rpcfw._core.tree import Model, Node, node_of
+from rpcfw._core.tree.classes import per_class
+from rpcfw._core.tree.model_fields import model_serializer_mode, written_fields
+from rpcfw._core.tree.traits import has_excluded_fields, runs_serializers, wire_types
+
+
+class DataclassReplacer:
+    """Replaces those dataclasses in a value with pydantic's output, and copies the objects around them.
+
+    Args:
+        serialize: Returns the output for one dataclass.
+        enters_models: Whether the fields of models are searched. For JSON, pydantic writes them itself.
+    """
+
+    def __init__(self, serialize: Convert, *, enters_models: bool) -> None:
+        self._serialize = serialize
+        self._enters_models = enters_models
+        self._rules = AnyScalarRules()
+        fill_on_first_use(self._rules, self._rule_of)
+
+    def of(self, node: Node) -> Convert:
+        """Return `replace` if a type has untyped parts, and else `same`."""
+        return self.replace if any(each.holds(is_untyped) for each in (node, *wire_types(node))) else same
+
+    def finds(self, value: object) -> bool:
+        """Return whether a value contains such a dataclass. Most programs define none, and so skip the search."""
+        return "pydantic.dataclasses" in sys.modules and not is_exact(self._rules, value)
+
+    def replace(self, value: Any) -> Any:
+        """Return a value without such dataclasses. If it has none, that is the value itself."""
+        if not self.finds(value):
+            return value
+        cls: type = type(value)
+        if _hides_fields(cls):
+            return self.replace(self._serialize(value))  # pydantic leaves a Struct as it is
+        if isinstance(value, Mapping):
+            return {key: self.replace(part) for key, part in value.items()}
+        if is_collection(cls):
+            return [*map(self.replace, value)]
+        names = [name for name in self._searched_fields(cls) if hasattr(value, name)]
+        return with_fields(value, {name: self.replace(getattr(value, name)) for name in names})
+
+    def _rule_of(self, cls: type) -> Rule:
+        if _hides_fields(cls):
+            return never
+        if base := collection_base(cls):
+            return (VALUES if base is dict else ITEMS), self._rules
+        if issubclass(cls, Mapping):
+            return lambda value: is_exact(self._rules, [*value.values()])
+        if is_collection(cls):
+            return ITEMS, self._rules
+        attributes = [(sys.intern(name), self._rules) for name in self._searched_fields(cls)]
+        return (ATTRIBUTES, attributes) if attributes else None
+
+    def _searched_fields(self, cls: type) -> frozenset[str]:
+        if class_kind_of(cls) != "model":
+            return nesting_fields(cls)
+        if not self._enters_models:
+            return frozenset()
+        model = node_of(cls)
+        assert isinstance(model, Model)
+        # pydantic serializes the written fields, and expects to find the dataclasses there.
+        return (
+            frozenset()
+            if model_serializer_mode(model)
+            else nesting_fields(cls).difference(written_fields(model))
+        )
+
+
+@per_class
+def _hides_fields(cls: type) -> bool:
+    """Return whether a class is a pydantic dataclass with serializers or excluded fields, or inherits from one."""
+    if not dataclasses.is_dataclass(cls):
+        return False
+    try:
+        nodes = [node_of(base) for base in cls.__mro__ if is_pydantic_dataclass(base)]
+        return any(node.holds(runs_serializers) or node.holds(has_excluded_fields) for node in nodes)
+    except (TypeError, UnresolvedAnnotation):  # such as one with `exclude`, which cannot be a declared type
+        return True
+
+
+def dump_dataclass(value: Any) -> object:
+    """Return the fields of a pydantic dataclass as pydantic serializes them, for msgpack."""
+    return dump(type(value).__pydantic_serializer__, value)
+
+
+FOR_MSGPACK = DataclassReplacer(dump_dataclass, enters_models=True)
