@@ -88,6 +88,21 @@ def test_a_leader_that_dies_or_stops_fails_no_call_and_no_registration(fault: st
     simulate(scenario, seed=1)
 
 
+def test_members_with_different_peers_elect_no_leader(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        first = simulation.host("names1", member_of(PEERS[:2]))
+        for peer in PEERS[1:]:
+            simulation.host(peer, member_of(PEERS))
+        with pytest.raises(TimeoutError):
+            await leader()
+        first.crash()
+        first.run(with_an_empty_disk)
+        await leader()
+
+    simulate(scenario, seed=1)
+    assert "give all founders the same list" in caplog.text
+
+
 def test_a_leader_that_shuts_down_hands_over_at_once() -> None:
     async def scenario(simulation: Simulation) -> None:
         told, ended = {peer: asyncio.Event() for peer in PEERS}, asyncio.Event()

@@ -79,6 +79,14 @@ class Cluster:
         """Run a member on a host each time the host boots."""
         self.simulation.host(name, self.program(name, voters))
 
+    async def restart(self, name: str, voters: Iterable[str] = ()) -> None:
+        """Restart a member with its own disk and other voters."""
+        host = self.simulation.hosts[name]
+        host.crash()
+        self.ended.pop(name, None)
+        host.run(self.program(name, voters))
+        await asyncio.sleep(0.5)
+
     def program(self, name: str, voters: Iterable[str]) -> Callable[[Host], Coroutine[None, None, None]]:
         """Return the function that runs a member on its host."""
 

@@ -193,6 +193,7 @@ def test_a_single_member_moves_and_then_adds_a_member_at_its_old_address(has_ide
         put_back(simulation.host("m1").disk, files)
         moved = Cluster(simulation, "m1")
         await add(moved, "b")
+        await moved.restart("m1")
         moved.start("n1")
         put_back(simulation.hosts["n1"].disk, {})
         await moved.members["m1"].change_members([address("m1"), address("n1")])

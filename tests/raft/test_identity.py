@@ -116,7 +116,7 @@ def test_a_released_folder_at_a_new_address_is_reported(caplog):
         files = folder(simulation, "n1")
         del files["identity.json"]
         put_back(simulation.host("m1").disk, files)
-        Cluster(simulation, "m1")
+        Cluster(simulation, "m1 m2")
         await asyncio.sleep(0.2)
 
     simulate(scenario)
@@ -358,7 +358,8 @@ def test_a_failure_to_add_a_member_mentions_the_join_option(is_running):
         if is_running:
             cluster.start("n2", [address("n2")])
         await add(cluster, "paid")
-        with pytest.raises(rpcfw.RpcError, match="rpcfw run --join"):
+        await cluster.restart("n1")
+        with pytest.raises(rpcfw.RpcError, match=r"tcp://n2:7000 .*rpcfw run --join"):
             await cluster.members["n1"].change_members([address("n1"), address("n2")])
 
     simulate(scenario)

@@ -108,12 +108,18 @@ async def test_servers_with_a_secret_accept_peers_and_clients_that_have_it(tmp_p
                     await store.get("a")
 
 
-async def test_a_server_joins_a_running_store_and_another_one_leaves(address, tmp_path, capsys):
-    other = free_url()
+async def test_a_server_joins_a_running_store_and_another_one_leaves(tmp_path, capsys):
+    address, other = free_url(), free_url()
     servers = parse([other, str(tmp_path / "n2"), "--join", address, other])[1]
-    async with serving(other, [], FileStorage(tmp_path / "n2")):
-        async with Store.connect(address) as store:
-            await store.put("a", b"1")
+    async with serving(address, [address], FileStorage(tmp_path / "n1")), Store.connect(address) as store:
+        await store.put("a", b"1")
+        with pytest.raises(rpcfw.RpcError, match="was started alone"):
+            await store.add_server(other)
+    async with (
+        serving(address, [], FileStorage(tmp_path / "n1")),
+        serving(other, [], FileStorage(tmp_path / "n2")),
+    ):
+        await join(address, servers)
         for _ in range(2):  # a server that is started again by the same command finds itself there
             await join(other, servers)
             assert await run(parser().parse_args(["servers", "--servers", address])) == 0
