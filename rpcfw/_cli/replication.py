@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import rpcfw
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
@@ -32,6 +32,7 @@ class ReplicationOptions:
     peers: str = ""
     join: bool = False
     secret_file: Path | None = None
+    no_secret: bool = False
 
     def server(self, served: rpcfw.Server | list[Any], addresses: Sequence[str]) -> rpcfw.Server:
         """Return the server of the member whose address is the first of `addresses`."""
@@ -49,7 +50,7 @@ class ReplicationOptions:
                 f"--peers must include this member's address {address}; set it with --listen or --advertise",
                 Exit.USAGE,
             )
-        secret = read_secret(self.secret_file)
+        secret: str | Literal[False] | None = False if self.no_secret else read_secret(self.secret_file)
         return serve(type(served[0]), address, data=self.data, peers=peers, join=self.join, secret=secret)
 
 

@@ -89,6 +89,9 @@ def run(  # noqa: PLR0913  # one parameter per option
     peer_secret_file: Annotated[
         Path | None, typer.Option(metavar="FILE", help="A secret that authenticates members and operators.")
     ] = None,
+    no_peer_secret: Annotated[
+        bool, typer.Option("--no-peer-secret", help="Let anyone back up a service that has guards.")
+    ] = False,
     debug: DebugOption = False,
     **settings: Any,
 ) -> None:
@@ -137,15 +140,21 @@ def run(  # noqa: PLR0913  # one parameter per option
         from rpcfw._cli.serve.run import RunOptions
         from rpcfw._cli.serve.run import run as run_here
 
-        replication = None if data is None else ReplicationOptions(data, peers, join, peer_secret_file)
+        replication = None
+        if data is not None:
+            replication = ReplicationOptions(data, peers, join, peer_secret_file, no_peer_secret)
         chosen = resolve(
             RunOptions(target, debug=debug, reload=reload, replication=replication),
             config or (),
             {"server": settings, "log": {"level": log_level, "format": log_format}},
         )
         workers, worker_timeout = chosen.workers, chosen.worker_timeout_s
-        if data is None and (peers or join or peer_secret_file):
-            raise CommandError("--peers, --join and --peer-secret-file require --data", Exit.USAGE)
+        if data is None and (peers or join or peer_secret_file or no_peer_secret):
+            raise CommandError(
+                "--peers, --join, --peer-secret-file and --no-peer-secret require --data", Exit.USAGE
+            )
+        if peer_secret_file and no_peer_secret:
+            raise CommandError("--peer-secret-file cannot be combined with --no-peer-secret", Exit.USAGE)
         if data is not None and (workers > 1 or reload or worker_timeout is not None):
             raise CommandError(
                 "--data cannot be combined with --workers, --reload or --worker-timeout", Exit.USAGE
