@@ -18,7 +18,7 @@ from urllib.parse import SplitResult, parse_qsl, quote, urlencode, urlsplit
 SCHEMES = ("tcp", "tls", "unix", "mem", "udp", "grpc", "grpcs")
 SECURE_SCHEMES = {"tcp": "tls", "udp": "tls", "unix": "tls", "grpc": "grpcs"}
 """Maps each unencrypted scheme to the one to use for TLS."""
-_ENCRYPTION_OPTIONS = ("cert", "ca", "verify_client")
+ENCRYPTION_OPTIONS = ("cert", "ca", "verify_client")
 """The options that show that an address was meant to use TLS. `key` and `hostname` can be ordinary labels."""
 NETWORK_SCHEMES = ("tcp", "tls", "udp", "grpc", "grpcs")
 """The schemes that have a host and a port."""
@@ -153,7 +153,7 @@ def check_scheme_option(scheme: str, labels: Container[str]) -> None:
 def _ignored_tls_option(scheme: str, labels: Container[str]) -> str:
     if scheme not in SECURE_SCHEMES:
         return ""
-    return next((name for name in _ENCRYPTION_OPTIONS if name in labels), "")
+    return next((name for name in ENCRYPTION_OPTIONS if name in labels), "")
 
 
 def with_protocol(endpoint: Endpoint) -> Endpoint:

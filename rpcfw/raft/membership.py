@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 
 import rpcfw
+from rpcfw._client.url_options import client_endpoint
 from rpcfw.raft.contract import Peer
 from rpcfw.raft.core import ChangeRefused, NotLeader, NotYet, Role
 from rpcfw.raft.driver import TICK_S, Driver
@@ -49,6 +50,8 @@ async def check_new(driver: Driver, peers: Peers, members: Iterable[str]) -> Non
     known = driver.node.log.configuration.members
     # A follower skips the check, because `change_members` redirects its caller anyway.
     new = sorted({*members} - known) if driver.node.role is Role.LEADER else []
+    for address in new:
+        client_endpoint(address)  # raises ValueError for an option without effect
     found = await asyncio.gather(*(_members_known_to(address, peers) for address in new))
     for address, others in zip(new, found, strict=True):
         if others and known.isdisjoint(others):

@@ -284,6 +284,7 @@ async def _at(
 ) -> T:
     """Call a member, or the server that the user specified if `address` is None."""
     from rpcfw._cli.targets import transports_of
+    from rpcfw._client.url_options import without_ignored_options
     from rpcfw.raft import Admin
 
     access = server.access()
@@ -295,7 +296,7 @@ async def _at(
             raise rpcfw.RpcError(
                 rpcfw.Code.FAILED_PRECONDITION, f"{address} has another scheme; use -e {address}"
             )
-        url = address + "".join(url.partition("?")[1:])
+        url = without_ignored_options(address) + "".join(url.partition("?")[1:])
     # Make a single attempt at this member. `_at_leader` follows redirects itself.
     async with rpcfw.connect(url, retry=None, transports=transports_of(*access.tls, url)) as client:
         return await ask(

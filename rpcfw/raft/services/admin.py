@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import rpcfw
+from rpcfw._client.url_options import client_endpoint
 from rpcfw.raft.member import Member, Status
 from rpcfw.raft.services.replica import Replica
 
@@ -40,7 +41,7 @@ class Admin:
     async def add(self, address: str) -> None:
         """Add a running member as a voter."""
         try:
-            rpcfw.Endpoint.parse(address)
+            client_endpoint(address)
         except ValueError as error:
             raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, str(error), executed=False) from None
         async with self._changing:
