@@ -286,12 +286,15 @@ async def test_guards_run_before_a_command_is_replicated(tmp_path):
         return Counter
 
     address, service = free_url(), counter(positive)
-    async with rpcfw.raft.serve(service, address, data=tmp_path), rpcfw.connect(address) as client:
+    async with (
+        rpcfw.raft.serve(service, address, data=tmp_path, secret=False),
+        rpcfw.connect(address) as client,
+    ):
         with denied():
             await client.stub(service).add(-1)
         assert await client.stub(service).add(1) == 1
     with pytest.raises(InterfaceError, match="cannot take `self`"):
-        rpcfw.raft.serve(counter(lambda self: None), address, data=tmp_path)
+        rpcfw.raft.serve(counter(lambda self: None), address, data=tmp_path, secret=False)
 
 
 async def test_guards_run_for_steps_and_duplicates_but_not_for_follow_ups(tmp_path):
