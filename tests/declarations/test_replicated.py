@@ -1,5 +1,6 @@
 """Declarations on a replicated service take effect or are reported."""
 
+import asyncio
 import itertools
 import socket
 from typing import Protocol
@@ -39,6 +40,50 @@ async def test_a_read_that_only_the_implementation_marks_is_not_a_command(addres
 
     async with rpcfw.raft.serve(Shop, address, data=tmp_path), rpcfw.connect(address) as client:
         assert await client.stub(Prices).peek()
+
+
+async def test_a_read_can_be_idempotent_on_the_interface_and_do_what_a_command_cannot(
+    address, tmp_path, caplog
+):
+    @rpcfw.service
+    class Stock(Protocol):
+        async def add(self, name: str) -> None: ...
+
+        @rpcfw.idempotent
+        async def names(self) -> set[str]: ...
+
+    async def extra() -> str:
+        return "milk"
+
+    @rpcfw.raft.replicated
+    class Shop(Stock):
+        items: list[str]
+
+        async def add(self, name: str) -> None:
+            self.items.append(name)
+
+        @rpcfw.raft.reads
+        async def names(self, more: str = rpcfw.Depends(extra)) -> set[str]:
+            await asyncio.sleep(0)
+            return {*self.items, more}
+
+    async with rpcfw.raft.serve(Shop, address, data=tmp_path), rpcfw.connect(address) as client:
+        await client.stub(Stock).add("tea")
+        assert await client.stub(Stock).names() == {"tea", "milk"}
+    assert "stubs cannot see" not in caplog.text
+
+
+def test_a_command_cannot_be_idempotent_on_the_interface():
+    @rpcfw.service
+    class Stock(Protocol):
+        @rpcfw.idempotent
+        async def clear(self) -> None: ...
+
+    with pytest.raises(rpcfw.InterfaceError, match="is a replicated command"):
+
+        @rpcfw.raft.replicated
+        class Shop(Stock):
+            async def clear(self) -> None: ...
 
 
 async def test_a_provider_cannot_mistake_a_default_for_the_state(address, tmp_path, caplog):
