@@ -83,6 +83,8 @@ class RpcError(CopiedError):
 
     names_nodes = False
     _is_from_request_stream = False  # whether the stream argument of a call has raised this error
+    # For a call that a connection has sent to a replicated service: the method's path, and the idempotency key.
+    _replicated_call: tuple[str, str | bytes | None] = ("", None)
     _public_view: Any = None  # see `rpcfw._core.failures.public`
 
     def __init__(

@@ -1,6 +1,7 @@
 """Adds idempotency keys to the calls of replicated services, so that `Retry` can resend them to any member.
 
-Only the stubs of such services use this module, so other calls do no extra work.
+Only the stubs of a replicated class use this module, so other calls do no extra work. The calls of a separate interface
+get their keys from the connection (`native/client/requests.py`).
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ The metadata keys are part of the wire protocol.
 from __future__ import annotations
 
 import functools
+from collections.abc import Container
+from contextvars import ContextVar
 from typing import Final
 
 from rpcfw._core.interface import CallKind, MethodSpec, ServiceSpec
@@ -28,6 +30,12 @@ REDIRECTS: Final = ":redirects"
 """For replicated services: present if a follower should redirect the call instead of forwarding it."""
 REPLICATED: Final = "replicated"
 """The schema name of the marker for methods whose calls are deduplicated by every server of the service."""
+
+replicated_services: ContextVar[Container[str]] = ContextVar("rpcfw_replicated_services", default=())
+"""The services that a client's servers have listed as replicated. The collection grows as the client connects.
+
+It is set while a client builds its middleware, for `Retry`.
+"""
 
 
 class KeyedMetadata(bytes):

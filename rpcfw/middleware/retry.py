@@ -27,6 +27,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from rpcfw._core.call import Call, Handler, Recover, retryable
+from rpcfw._core.idempotency_keys import replicated_services
 from rpcfw._core.interface import CallKind
 from rpcfw._core.items import Items
 from rpcfw._core.runtime.rng import new_rng
@@ -130,9 +131,10 @@ class Retry:
 
         attempt = retryable(handler).attempt
         budget = self.budget
+        replicated = replicated_services.get()
 
         def recover(call: Call, began: float, error: RpcError) -> Awaitable[Any]:
-            return self._repeat(handler, Attempts(self._rules, call, began, None), error)
+            return self._repeat(handler, Attempts(self._rules, call, began, None, replicated), error)
 
         # `attempt` calls `recover` if the first attempt fails. Middleware calls `retry(call)`, which uses the default.
         # The C version below (`calls.Retrying`) also accepts `recover`, and forwards its arguments when it falls back

@@ -28,6 +28,7 @@ class Resources:
         scratch: the read buffer. One is enough, because each read is processed immediately.
         links: the number of open connections.
         references: creates the reference table for a session.
+        replicated: the services that any server of this client has listed as replicated.
     """
 
     budget: Budget
@@ -36,3 +37,4 @@ class Resources:
     scratch: memoryview = dataclasses.field(default_factory=_scratch)
     links: int = 0
     references: Callable[[Any], ReferenceTable] | None = None
+    replicated: set[str] = dataclasses.field(default_factory=set)

@@ -22,6 +22,7 @@ from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.datagram import DatagramChannel
 from rpcfw.errors import Code, RpcError
+from rpcfw.middleware.idempotency.keys import IdempotencyKeys
 from rpcfw.testing._loop.clock import context_on
 from rpcfw.testing._loop.trace import Trace
 from rpcfw.testing._network.conditions import Delay, Latency, draw
@@ -109,6 +110,8 @@ class _DuplicatingHandler(RetryableHandler):
         # While duplication is disabled, no random number is drawn.
         if not self._duplicates.probability or not self._duplicates.draws(call):
             return self._attempt(call, recover)
+        if self._lacks_key(call):
+            call = IdempotencyKeys().with_key(call)
         traffic = call.traffic
         sent = msgspec.structs.replace(
             call, traffic=_DuplicateOnSend(traffic, lambda peer: self._duplicate(call, peer))
@@ -122,8 +125,15 @@ class _DuplicatingHandler(RetryableHandler):
 
         return self._attempt(sent, recover_first)
 
+    def _lacks_key(self, call: Call) -> bool:
+        """Return whether the connection will add an idempotency key to a call, which a duplicate would not share."""
+        is_replicated = call.method.service in self._client._shared.resources.replicated
+        return is_replicated and not call.method.idempotent and KEY not in call.metadata
+
     def _duplicate(self, call: Call, peer: str) -> None:
         """Send a second copy of a request to the server at `peer`."""
+        if self._lacks_key(call):  # the call began before the client's first handshake
+            return
         metadata = call.metadata
         # Like `Retry`, include the ID of the server's reply cache, so that a restarted server rejects the call.
         if KEY in metadata and MEMORY not in metadata:
