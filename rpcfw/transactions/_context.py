@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from rpcfw._core.call import current_call
+from rpcfw._core.call import serving
 from rpcfw._core.interface.dependencies import ONLY_PROVIDES
 from rpcfw._core.metadata import Metadata
 from rpcfw.errors import Code, ServiceError
@@ -147,12 +147,9 @@ def in_trace(stored: str) -> contextlib.AbstractContextManager[Any]:
 
 def callers_transaction() -> str | bytes | None:
     """Return the ID of the transaction that the current call is part of, or None."""
-    try:
-        call = current_call()
-    except LookupError:
-        return None
+    call = serving()
     # A background task inherits the call that started it, but leaves the transaction once that call has ended.
-    return None if call.is_over else transaction_in(call.metadata)
+    return None if call is None or call.is_over else transaction_in(call.metadata)
 
 
 def transaction_in(metadata: Metadata) -> str | bytes | None:

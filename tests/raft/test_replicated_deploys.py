@@ -50,7 +50,6 @@ def version(*fields, price=10, has_buyers=False, initial=int):
 
         async def sign(self) -> None:
             call = rpcfw.current_call()
-            assert call.metadata == {}
             self.orders.append(Order(f"{call.principal.name} {call.principal.claims} {call.method.name}"))
 
         @functools.cached_property

@@ -15,6 +15,6 @@ These modules ensure that all members derive the same state from the log:
 Format 1 has no fields of its own for three things, which an entry or a snapshot may also lack:
 
 - The leader's own entries look like expired retries.
-- A command's caller, and whether the command checks access rules, are stored among its defaulted parameters.
+- A command's caller, and whether it checks access rules and may read metadata, are among its defaulted parameters.
 - A snapshot's notes are attributes whose names start with a colon.
 """

@@ -19,10 +19,11 @@ from typing import Any, TypeVar
 import msgspec
 
 import rpcfw
+from rpcfw._core.call import outside_call
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw.raft.machine import Diverged
-from rpcfw.raft.services.command_context import caller_text
+from rpcfw.raft.services.command_context import DENIES_METADATA, caller_text
 from rpcfw.raft.services.declaration import state_of
 from rpcfw.raft.services.initial_state import changed_constants, check_restored
 from rpcfw.raft.services.server import _front
@@ -115,12 +116,14 @@ class _Members:
             given = call.metadata.get(KEY)
             key = repr((given, name, caller)).encode() if isinstance(given, str) else b""
             # This is an `arguments.Command`. Its `age_s` is 0, as for a first attempt, and its last field has the
-            # caller.
-            command = name, codec.encode_arguments(values), key, 0.0, [caller]
+            # notes.
+            command = name, codec.encode_arguments(values), key, 0.0, [caller, DENIES_METADATA]
             # The command's number serves as its random seed.
             entry = HEADER.pack(FORMAT, time.time(), number) + msgspec.msgpack.encode(command)
             label = f"command {number}, {name}({', '.join(map(reprlib.repr, values))})"
-            return result_of(codec, self._checked(lambda: self._apply(label, entry)))
+            with outside_call():  # the command must see the call of its entry, as it does on a member
+                outcome = self._checked(lambda: self._apply(label, entry))
+            return result_of(codec, outcome)
 
         return handle
 

@@ -1,0 +1,157 @@
+"""A command that reads the call's metadata fails, but only if it fails on every member and in every replay."""
+
+import asyncio
+import dataclasses
+import logging
+from unittest import mock
+
+import pytest
+
+import rpcfw
+from rpcfw import raft
+from rpcfw.raft.services.roster import Roster
+from tests.raft.test_replicated_deploys import simulated
+
+pytestmark = pytest.mark.scenarios
+
+logger = logging.getLogger("notes")
+REJECTED = r"FAILED_PRECONDITION.*Notes/\w+ is a replicated command.*as an argument"
+
+
+@raft.replicated
+@rpcfw.service
+class Notes:
+    tenants: list[str]
+
+    async def save(self) -> None:
+        self.tenants.append(str(rpcfw.current_call().metadata.get("tenant", "public")))
+
+    async def save_for_all(self) -> None:
+        self.tenants += map(str, rpcfw.metadata_values("tenant"))
+
+    async def save_for_subject(self) -> None:
+        self.tenants.append(rpcfw.current_call().server_context.certificate.get("subject", "public"))
+
+    async def save_for(self, tenant: str) -> None:
+        logger.info("saving")
+        self.tenants.append(tenant)
+
+    async def divide(self) -> None:
+        raise ZeroDivisionError
+
+    @raft.reads
+    async def view(self) -> list[str]:
+        return self.tenants
+
+    @raft.reads
+    async def token(self) -> str:
+        return str(rpcfw.current_call().metadata["authorization"])
+
+
+def with_earlier_revision(address):
+    """Return a context in which one member says that it gives every command empty metadata."""
+    own = Roster.own.fget
+
+    def profile(roster):
+        is_earlier = roster._member._driver.node.id == address
+        return dataclasses.replace(own(roster), revision=2) if is_earlier else own(roster)
+
+    return mock.patch.object(Roster, "own", property(profile))
+
+
+@pytest.mark.parametrize("command", ["save", "save_for_all", "save_for_subject"])
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_command_fails_and_can_take_an_argument_instead(size, command):
+    @simulated(size)
+    async def play(cluster):
+        await cluster.deploy(Notes)
+        for number in range(size):
+            with pytest.raises(rpcfw.RpcError, match=REJECTED):
+                await cluster.call(command, at=number)
+        await cluster.call("save_for", "north")
+        assert await cluster.call("token") == "Bearer t"
+        await cluster.deploy(Notes, crash=True)
+        assert await cluster.view() == ["north"]
+
+    play()
+
+
+@simulated(3)
+async def test_the_first_command_of_a_cluster_fails_too(cluster):
+    with mock.patch("rpcfw.raft.services.repair.TICK_S", 1.0):  # delays the regular exchange of profiles
+        starting = asyncio.create_task(cluster.deploy(Notes))
+        await asyncio.sleep(0.05)
+        with pytest.raises(rpcfw.RpcError, match=REJECTED):
+            await cluster.call("save")
+        await starting
+
+
+@simulated(3)
+async def test_a_command_also_fails_while_a_member_is_down(cluster):
+    await cluster.deploy(Notes)
+    cluster.hosts[2].crash()
+    await asyncio.sleep(5)
+    with pytest.raises(rpcfw.RpcError, match=REJECTED):
+        await cluster.call("save")
+
+
+@simulated(3)
+async def test_a_command_finds_no_metadata_until_every_member_would_fail_it_and_is_replayed_alike(cluster):
+    leader, follower = 0, 2
+    with with_earlier_revision(cluster.urls[follower]):
+        await cluster.deploy(Notes)
+        status = await cluster.call("status", service=raft.Admin)
+        if status.leader != cluster.urls[leader]:
+            at = cluster.urls.index(status.leader)
+            await cluster.call("transfer", cluster.urls[leader], at=at, service=raft.Admin)
+        await cluster.call("save")
+    await cluster.deploy(Notes, follower)
+    with pytest.raises(rpcfw.RpcError, match=REJECTED):
+        await cluster.call("save")
+    await cluster.deploy(Notes, crash=True)
+    assert await cluster.view() == ["public"]
+    assert not cluster.exits
+
+
+async def test_check_determinism_fails_the_command_as_a_cluster_does():
+    with pytest.raises(rpcfw.RpcError, match=REJECTED):
+        await raft.check_determinism(Notes, lambda notes: notes.save(), hash_seeds=())
+
+
+def test_a_logging_filter_that_works_outside_calls_works_in_a_command(caplog):
+    def add_tenant(record):
+        try:
+            record.tenant = rpcfw.current_call().metadata.get("tenant")
+        except LookupError:
+            record.tenant = "-"
+        return True
+
+    @simulated(3)
+    async def play(cluster):
+        await cluster.deploy(Notes)
+        await cluster.call("save_for", "north")
+        assert await cluster.view() == ["north"]
+
+    with caplog.at_level(logging.INFO, "notes"), mock.patch.object(logger, "filters", [add_tenant]):
+        play()
+    assert [record.tenant for record in caplog.records if record.name == "notes"] == ["-"] * 3
+
+
+def test_a_logging_filter_that_reads_metadata_does_not_hide_an_undeclared_exception(caplog):
+    def add_tenant(record):
+        try:
+            call = rpcfw.current_call()
+        except LookupError:
+            return True
+        record.tenant = call.metadata.get("tenant")
+        return True
+
+    @simulated(1)
+    async def play(cluster):
+        await cluster.deploy(Notes)
+        with pytest.raises(rpcfw.RpcError, match="INTERNAL"):
+            await cluster.call("divide")
+
+    with mock.patch.object(caplog.handler, "filters", [add_tenant]):
+        play()
+    assert "ZeroDivisionError" in caplog.text
