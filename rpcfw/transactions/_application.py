@@ -357,10 +357,11 @@ class Transactions:
         message_id = message_id if isinstance(message_id, str) else bytes(message_id)
         async with time_limit():
             if is_extended(self._store):
-                connection = await self._store._join_tenant(session, consumer)
+                connection, schemas = await self._store._join_tenant(session)
             else:
-                connection = await self._store.join(session)
-            return await self._participant.claim_message(connection, f"{self.name}/{consumer}", message_id)
+                connection, schemas = await self._store.join(session), []
+            consumer = f"{self.name}/{consumer}"
+            return await self._participant.claim_message(connection, consumer, message_id, schemas)
 
     async def __aenter__(self) -> Self:
         """Open the store, and start the coordinator and the relay."""

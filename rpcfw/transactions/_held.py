@@ -6,9 +6,9 @@ import dataclasses
 import re
 
 from rpcfw.transactions._participant import stored_names
-from rpcfw.transactions._store import Store, created_at_ms, fetch
+from rpcfw.transactions._store import Store, created_at_ms, fetch, has_method_column
 
-_HELD = """SELECT id, transaction_id, busy_until > 0, arguments FROM rpcfw_steps
+_HELD = """SELECT id, transaction_id, busy_until > 0, arguments, {method} FROM rpcfw_steps
     WHERE delete_at IS NULL AND state IN ('running', 'done', 'undoing') ORDER BY id LIMIT 1000"""
 _CLAIM_SUFFIX = re.compile(" [0-9a-f]{32}$")
 """While an external step runs, it claims its row: it sets `busy_until`, and appends a unique ID to `transaction_id`."""
@@ -23,12 +23,14 @@ class HeldStep:
     Attributes:
         id: The ID of its transaction.
         branch: The ID of the step.
+        method: The path of its method, or None if the record does not name it.
         started_at: A Unix timestamp.
         parameters: The names of its arguments. Their values may be secret.
     """
 
     id: str
     branch: str
+    method: str | None
     started_at: float
     parameters: list[str]
 
@@ -36,8 +38,10 @@ class HeldStep:
 async def held_steps(store: Store) -> list[HeldStep]:
     """Return the oldest 1,000 held steps in a participant's database."""
     found = []
+    query = _HELD.format(method="method" if await has_method_column(store) else "NULL")
     # The column `id` identifies the step, so it becomes `branch`. `HeldStep.id` comes from `transaction_id`.
-    for branch, stored_id, is_claimed, arguments in await fetch(store, _HELD):
+    for branch, stored_id, is_claimed, arguments, path in await fetch(store, query):
         id = _CLAIM_SUFFIX.sub("", stored_id) if is_claimed else stored_id
-        found.append(HeldStep(id, branch, created_at_ms(branch) / 1000, stored_names(arguments)))
+        method = str(path, "utf-8") if path else None
+        found.append(HeldStep(id, branch, method, created_at_ms(branch) / 1000, stored_names(arguments)))
     return found

@@ -9,7 +9,8 @@ To avoid a migration, format 1 keeps some records in the tables of others:
 | The database's ID | The row `database` of `rpcfw_instances` |
 | The relaying instance | A row `relay-...` of `rpcfw_instances` |
 | A message's trace and finished sinks | The row of `rpcfw_steps` with its ID |
-| The user who chose an inbox message's ID | `metadata` of its row in `rpcfw_steps` |
+| The user who chose an inbox message's ID, and the digest of its arguments | `metadata` of its row in `rpcfw_steps` |
+| The tenant that received a message ID in `is_new` | `arguments` of its row in `rpcfw_steps` |
 | The attempt that holds an external step | A suffix of `transaction_id` in its row of `rpcfw_steps` |
 | The fields of a topic's types | Rows of `rpcfw_steps` with the state `type` |
 | A parked message | A row of `rpcfw_outbox` whose `application` starts with a tab |
@@ -55,6 +56,11 @@ _END_STALLED = f"""SELECT (
 ) FROM pg_stat_activity AS waiting WHERE usename = session_user AND datname = current_database()
 AND backend_xid IS NOT NULL AND state = 'active' AND wait_event_type = 'Client'
 AND state_change < now() - interval '1 second'"""
+# If the inner query has no column of that name, SQL takes the one of the outer query. This raises no error, and needs
+# neither the catalog of a particular database nor the name of the schema.
+_LACKS_METHOD = """SELECT (SELECT method FROM (SELECT 1 AS one) AS one_row LEFT JOIN rpcfw_steps ON 1 = 0)
+    IS NOT NULL FROM (SELECT 1 AS method) AS fallback"""
+_BYTES = {"sqlite": "BLOB", "postgresql": "BYTEA", "mysql": "LONGBLOB"}
 
 
 class Connection(Protocol):
@@ -130,8 +136,8 @@ class ExtendedStore(Store, Protocol):
         """Return the transaction of a sync session, without an event loop."""
         ...
 
-    async def _join_tenant(self, session: Any, consumer: str) -> Connection:
-        """Return a session's transaction, which uses the session's own schema if that has the library's tables."""
+    async def _join_tenant(self, session: Any) -> tuple[Connection, list[str]]:
+        """Return a session's transaction, and the schemas that identify its tenant, if it has one."""
         ...
 
     def _expect_before_commit(self, session: object, call: ExpectedCall) -> None:
@@ -276,6 +282,17 @@ async def fetch(store: Store | Reserved, query: str, **values: Any) -> Sequence[
 async def execute(store: Store | Reserved, statement: str, **values: Any) -> int:
     """Run an idempotent statement in its own transaction."""
     return await transact(store, lambda connection: connection.execute(statement, values))
+
+
+async def has_method_column(store: Store | Reserved) -> bool:
+    """Return whether `rpcfw_steps` has the column `method`. A role may be unable to add it, so it is optional."""
+    [(is_missing,)] = await fetch(store, _LACKS_METHOD)
+    return not is_missing
+
+
+def method_migration(store: Store | Reserved) -> str:
+    """Return the statement that adds the column `method`. It rewrites no rows, and other processes can ignore it."""
+    return f"ALTER TABLE rpcfw_steps ADD COLUMN method {_BYTES[store.dialect]}"
 
 
 def insert(

@@ -580,10 +580,12 @@ async def test_an_inbox_keeps_the_messages_of_its_senders_apart(transactions, id
         for second, method, code in itertools.product([*SENDERS, "guest"], ["claim", "note"], "ab"):
             id = (id_prefix + hashlib.md5(bytes(next(numbers))).hexdigest())[:32]
             result = await send("ada", method, "a")
-            if second in ("ada", "ada-by-gateway", "consumer") or (method, code) == ("note", "a"):
+            may_repeat = second in ("ada", "ada-by-gateway", "consumer")
+            if code == "a" and (may_repeat or method == "note"):
                 assert await send(second, method, code) == result
             else:
-                with pytest.raises(rpcfw.RpcError, match=r"ALREADY_EXISTS.*another caller has used"):
+                problem = "with other arguments" if may_repeat else "another caller has used"
+                with pytest.raises(rpcfw.RpcError, match=f"ALREADY_EXISTS.*{problem}"):
                     await send(second, method, code)
     assert vouchers.claims == ["a"] * next(numbers)
 

@@ -1,7 +1,16 @@
-"""The state of a saga in `rpcfw_transactions`. Never regenerate these samples. Add one for each new format."""
+"""Rows of `rpcfw_transactions` and `rpcfw_steps`. Never regenerate these samples. Add one for each new format."""
 
+from pathlib import Path
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncSession
+
+import rpcfw
 from rpcfw.transactions import AbortReason
+from rpcfw.transactions._held import held_steps
 from rpcfw.transactions._log import _decode
+from tests.transactions.shop import App
 
 WITHOUT_REASON = (
     '{"gid":"a","timeout_s":30.0,"action":"undo","outcome":"aborted","branches":[],"owner":"b","attempt":2}'
@@ -15,3 +24,53 @@ WITH_REASON = (
 def test_a_state_is_read_with_and_without_its_abort_reason() -> None:
     assert _decode(1, WITHOUT_REASON).abort_reason is None
     assert _decode(1, WITH_REASON).abort_reason == AbortReason("Shop/pay", "NOT_FOUND", "no café")
+
+
+STEPS = """INSERT INTO rpcfw_steps (id, format, transaction_id, state, busy_until, arguments, metadata, method) VALUES
+('8f23398d85da617e826cf8ed92ec305be34c803729b4379cc6d5df06b2a02e81', 1, 'without digest', 'done', 0,
+    X'5239B7DF328F2ED50BEDE73FD0524DFEDE02853048C9E2F4D5F684A94CF5F705', NULL, NULL),
+('9cca04ecbc470fe31c9d0669eef1585fd03503f57d1d076685d76bca26670182', 1, 'of any tenant', 'done', 0,
+    NULL, NULL, NULL),
+('e74018eec0f69c80b5df54cce6042a0c928c03824786e8094fe4fb490893ff68', 1, 'with digest', 'done', 0,
+    X'5239B7DF328F2ED50BEDE73FD0524DFEDE02853048C9E2F4D5F684A94CF5F705',
+    X'83A673656E646572A0A6697373756572A0A6646967657374C410C1726B019044E7A4553C6307A0F337B9', NULL),
+('c4bb28662fedd6b6934de6f1206e011efbe2c439146dd6c0976700db90697812', 1, 'of north', 'done', 0,
+    NULL, NULL, NULL),
+('0ca54657cfc87d5ca09948cd0ae0474f6f96b646ed4579d3b8be79218aa5af73', 1, 'of north', 'done', 0,
+    X'91A56E6F727468', NULL, NULL),
+('0cf2f641cfa7e76f66d4d56167e645607894bdfd003a1cacea0530792b9c64a7', 1, 'of no tenant', 'done', 0,
+    X'90', NULL, NULL),
+('01a2e61ceac6bed61808516938e0d7c4', 1, 'order', 'done', 0,
+    X'81A563656E74731E', NULL, X'53686F702F686F6C64')"""
+
+
+async def test_the_origins_tenants_and_methods_of_steps_are_read(tmp_path: Path) -> None:
+    async with App(f"sqlite:///{tmp_path}/shop.db", tmp_path) as app:
+        async with app.transactions.begin() as db:
+            await db.execute(text(STEPS))
+            await db.execute(text("UPDATE rpcfw_steps SET delete_at = 9e15 WHERE method IS NULL"))
+        assert [step.method for step in await held_steps(app.store)] == ["Shop/hold"]
+
+        # Each message was a deposit of 5.
+        await rpcfw.with_options(app.stub, metadata={"message-id": "without digest"}).deposit(7)
+        stub = rpcfw.with_options(app.stub, metadata={"message-id": "with digest"})
+        async with app.transactions.begin() as db:  # as if a deploy had changed the encoding
+            await db.execute(text("UPDATE rpcfw_steps SET arguments = x'00' WHERE metadata IS NOT NULL"))
+        await stub.deposit(5)
+        with pytest.raises(rpcfw.RpcError, match="other arguments"):
+            await stub.deposit(7)
+        assert await app.value() == 100
+
+        new = []
+        for id in ("of any tenant", "of north", "of no tenant"):
+            for schema in ("north", "south", None):
+                engine = app.store.engine.execution_options(schema_translate_map={None: schema})
+                async with AsyncSession(engine) as db:
+                    if await app.transactions.is_new(db, id):
+                        new.append((id, schema))
+        assert new == [
+            ("of north", "south"),
+            ("of north", None),
+            ("of no tenant", "north"),
+            ("of no tenant", "south"),
+        ]

@@ -63,6 +63,7 @@ async def test_a_reservation_without_a_transaction_is_listed_and_can_be_cancelle
         assert "order 17" in (await command("list", "-d", file)).stdout
         [held] = json.loads((await command("held", "-d", file, "--json")).stdout)
         assert (held["id"], held["branch"], held["parameters"]) == ("order 17", branch, ["cents"])
+        assert held["method"] == "Shop/hold"
         arguments = "id=order 17", f"branch={branch}", "step=Shop/hold", "action=undo"
         undone = await command(app.address, "Shop.Transactions/act", *arguments, group="call")
         assert await app.value() == 100, undone.stderr

@@ -12,7 +12,6 @@ from sqlalchemy.util import await_only
 
 import rpcfw
 from rpcfw import transactions as tx
-from rpcfw._core.interface.dependencies import warn_once
 from rpcfw.transactions._context import MESSAGE_KEY
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore, metadata
 from tests.transactions.shop import SESSION, App, add
@@ -290,33 +289,6 @@ async def test_concurrent_first_sends_open_one_connection_outside_the_pool(migra
 
     await asyncio.gather(*map(request, range(4)))
     assert len(opened) == migrated.pool.checkedin() + 1
-
-
-@pytest.mark.integration
-async def test_is_new_warns_that_it_ignores_the_schema_map_of_a_session(migrated, caplog):
-    warn_once.cache_clear()
-    tenant = migrated.execution_options(schema_translate_map={None: "tenant"})
-    async with tx.Transactions("shop", SqlAlchemyStore(migrated), lease_s=1000) as app:
-        for engine in (migrated, tenant):
-            async with AsyncSession(engine) as db, db.begin():
-                await app.is_new(db, "broadcast")
-            assert ("name the tenant in `consumer`" in caplog.text) == (engine is tenant)
-
-
-async def test_is_new_only_warns_of_a_consumer_that_several_tenants_share(file, caplog):
-    warn_once.cache_clear()
-    async with tx.Transactions("shop", store := SqlAlchemyStore(file), lease_s=1000) as app:
-
-        async def receive(tenant, consumer):
-            engine = store.engine.execution_options(schema_translate_map={None: tenant})
-            async with AsyncSession(engine) as db, db.begin():
-                await app.is_new(db, "broadcast", consumer=consumer)
-
-        for tenant in ("acme", "globex", "acme"):
-            await receive(tenant, consumer=tenant)
-        assert not caplog.records
-        await receive("globex", consumer="acme")
-        assert "name the tenant in `consumer`" in caplog.text
 
 
 async def test_each_commit_inside_begin_covers_the_statements_of_its_connection(url, tmp_path):

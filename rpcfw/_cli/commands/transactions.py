@@ -77,8 +77,11 @@ def held(database: Database, as_json: JsonOption = False, debug: DebugOption = F
 
     with reporting(as_json=as_json, debug=debug):
         found = _run(database, held_steps)
-        rows = [[step.id, step.branch, _time(step.started_at), ", ".join(step.parameters)] for step in found]
-        _show(as_json, found, ["ID", "Branch", "Started", "Parameters"], rows)
+        rows = [
+            [step.id, step.branch, step.method or "", _time(step.started_at), ", ".join(step.parameters)]
+            for step in found
+        ]
+        _show(as_json, found, ["ID", "Branch", "Method", "Started", "Parameters"], rows)
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)

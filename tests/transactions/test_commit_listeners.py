@@ -1,0 +1,175 @@
+"""SQLAlchemy's commit events, in a step and around `send`."""
+
+import contextlib
+
+import pytest
+from sqlalchemy import event, text
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+from rpcfw import transactions as tx
+from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+from tests.transactions.shop import App, Declined, Order, add
+from tests.transactions.test_foreign_sessions import sync_engine
+
+SOLD = tx.Topic("sold", int)
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Account(Base):
+    __tablename__ = "account"
+    cents: Mapped[int] = mapped_column(primary_key=True)
+
+
+def committed_cents(url):
+    with sync_engine(url).connect() as connection:
+        return connection.scalar(text("SELECT sum(cents) FROM account"))
+
+
+async def commits(db):
+    db.add(Account(cents=5))
+    await db.commit()
+
+
+async def begins_twice(db):
+    await db.commit()
+    for cents in (2, 3):
+        async with db.begin():
+            db.add(Account(cents=cents))
+
+
+async def commits_and_closes(db):
+    async with db:
+        await commits(db)
+        await db.execute(text("SELECT 1"))
+
+
+async def commits_and_cleans_up(db):
+    await commits(db)
+    await db.rollback()
+
+
+async def does_not_commit(db):
+    await add(db, 5)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize(
+    "body", [commits, begins_twice, commits_and_closes, commits_and_cleans_up, does_not_commit]
+)
+async def test_listeners_of_a_step_fire_once_after_the_real_commit(url, tmp_path, body, fails):
+    seen = []
+
+    async def step(db):
+        event.listen(db.sync_session, "after_commit", lambda _: seen.append(committed_cents(url)))
+        await body(db)
+        if fails:
+            raise Declined
+
+    async with App(url, tmp_path) as app:
+        app.service.hooks["pay"] = step
+        with pytest.raises(Declined) if fails else contextlib.nullcontext():
+            async with app.saga():
+                await app.stub.pay(Order(cents=30))
+        assert (seen, committed_cents(url)) == (([], 100) if fails else ([75], 75))
+
+
+async def test_a_listener_of_a_session_class_reads_what_the_step_has_stored(file, tmp_path):
+    seen = []
+
+    class Announcing(Session):
+        pass
+
+    @event.listens_for(Announcing, "after_commit")
+    def announce(session):
+        if account := session.info.get("account"):
+            seen.append((account.cents, committed_cents(file)))
+
+    @event.listens_for(Announcing, "after_transaction_end")
+    def forget(session, transaction):
+        if transaction.parent is None:
+            session.info.clear()
+
+    async def step(db):
+        db.info["account"] = Account(cents=5)
+        db.add(db.info["account"])
+        await db.commit()
+
+    engine = SqlAlchemyStore(file).engine
+    async with App(async_sessionmaker(engine, sync_session_class=Announcing), tmp_path) as app, app.saga():
+        app.service.hooks["pay"] = step
+        await app.stub.pay(Order(cents=30))
+    await engine.dispose()
+    assert seen == [(5, 75)]
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+async def test_a_rollback_of_changes_after_a_commit_fails_the_step(file, tmp_path, is_flushed):
+    async def step(db):
+        await db.commit()
+        db.add(Account(cents=5))
+        if is_flushed:
+            await db.flush()
+        await db.rollback()
+
+    async with App(file, tmp_path) as app:
+        app.service.hooks["pay"] = step
+        with pytest.raises(tx.Aborted):
+            async with app.saga():
+                await app.stub.pay(Order(cents=30))
+        assert await app.value() == 100
+
+
+@pytest.mark.parametrize("name", ["before_commit", "after_flush"])
+async def test_a_send_that_a_listener_does_not_await_prevents_the_commit(url, tmp_path, name):
+    async def change(db):
+        event.listen(db.sync_session, name, lambda session, *_: app.transactions.send(session, SOLD, 1))
+        db.add(Account(cents=5))
+
+    async with App(url, tmp_path) as app:
+        async with AsyncSession(app.store.engine) as db:
+            await change(db)
+            with pytest.raises(RuntimeError, match=r"never awaited.*use send_sync"):
+                await db.commit()
+        for _ in range(app.store.engine.pool.checkedin()):  # the next user of the connection commits nothing
+            assert await app.value("SELECT sum(cents) FROM account") == 100
+        with pytest.raises(RuntimeError, match="never awaited"):
+            async with app.transactions.begin() as db:
+                await change(db)
+        app.service.hooks["pay"] = change
+        with pytest.raises(tx.Aborted, match="INTERNAL"):
+            async with app.saga():
+                await app.stub.pay(Order(cents=30))
+        assert committed_cents(url) == 100
+
+
+async def test_a_listener_of_a_sync_session_must_not_forget_to_await(file, tmp_path):
+    async with App(file, tmp_path) as app:
+        with pytest.raises(RuntimeError, match="never awaited"), Session(sync_engine(file)) as db:
+            event.listen(db, "before_commit", lambda _: app.transactions.send(db, SOLD, 1))
+            db.commit()
+
+
+async def test_a_listener_sends_with_send_sync(url, tmp_path):
+    app = App(url, tmp_path)
+    app.transactions.route(SOLD, (received := []).append)
+    async with app:
+        async with AsyncSession(app.store.engine) as db, db.begin():
+            event.listen(
+                db.sync_session, "before_commit", lambda each: app.transactions.send_sync(each, SOLD, 1)
+            )
+        await app.transactions.wait_idle(60)
+    assert received == [1]
+
+
+async def test_a_session_can_send_after_a_listener_has_rejected_its_commit(file, tmp_path):
+    async with App(file, tmp_path) as app, AsyncSession(app.store.engine) as db:
+        event.listen(db.sync_session, "before_commit", lambda _: 1 / 0, once=True)
+        with pytest.raises(ZeroDivisionError):
+            await db.commit()
+        await app.transactions.send(db, SOLD, 1)
+        await db.commit()
+        assert await app.value("SELECT count(*) FROM rpcfw_outbox") == 1
