@@ -98,9 +98,9 @@ async def test_the_first_difference_is_reported_although_the_scenario_catches_it
         await raft.check_determinism(Notes, scenario, hash_seeds=())
 
 
-async def test_state_that_a_snapshot_omits_is_found_by_its_effect():
+async def test_state_that_a_snapshot_omits_is_found_by_its_effect(caplog):
     class Hidden(pydantic.BaseModel):
-        _count: int = 0
+        _count: complex = 0j  # a snapshot cannot store this type
 
     @raft.replicated
     @rpcfw.service
@@ -109,7 +109,7 @@ async def test_state_that_a_snapshot_omits_is_found_by_its_effect():
 
         async def add(self) -> int:
             self.hidden._count += 1
-            return self.hidden._count
+            return int(self.hidden._count.real)
 
     async def scenario(counter):
         await counter.add()
@@ -117,6 +117,7 @@ async def test_state_that_a_snapshot_omits_is_found_by_its_effect():
 
     with pytest.raises(raft.Diverged, match=r"command 2, add\(\): the result is 2, but 1"):
         await raft.check_determinism(Counter, scenario, hash_seeds=())
+    assert "a snapshot cannot store Hidden._count" in caplog.text
 
 
 @pytest.mark.slow

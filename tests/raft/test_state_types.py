@@ -87,10 +87,6 @@ class Arbitrary(pydantic.BaseModel, arbitrary_types_allowed=True):
     value: Plain
 
 
-class Private(pydantic.BaseModel):
-    _count: int = 0
-
-
 class Excluded(pydantic.BaseModel):
     count: int = pydantic.Field(0, exclude=True)
 
@@ -175,9 +171,7 @@ def test_a_nested_type_that_cannot_be_stored_is_rejected(declared):
         service(annotations={"items": dict[str, list[declared]]})
 
 
-@pytest.mark.parametrize(
-    ("declared", "text"), [(Private, "Private._count"), (Reset, "Reset.count"), (MutableSet[str], "a set")]
-)
+@pytest.mark.parametrize(("declared", "text"), [(Reset, "Reset.count"), (MutableSet[str], "a set")])
 def test_a_type_that_a_snapshot_may_change_is_reported_once(caplog, declared, text):
     for _ in range(2):
         service(annotations={"items": list[declared]})

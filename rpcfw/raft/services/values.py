@@ -11,7 +11,7 @@ encoded in parts, so another large attribute can hold the GIL for longer.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, MutableMapping, MutableSequence, Sequence
+from collections.abc import Callable, Mapping, MutableMapping, MutableSequence, Sequence
 from itertools import islice
 from typing import Any
 
@@ -19,6 +19,7 @@ import msgspec
 
 import rpcfw.middleware  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.codec import ArgumentsPlan, Encoded, Plan, plan_of_arguments
+from rpcfw._core.codec.common.raw import ARRAY_32, LIST_HEADS, MAP_32, MAP_HEADS, head_bytes, items_of
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.tree import node_of
 from rpcfw.middleware.idempotency.digest import digest_of
@@ -26,14 +27,8 @@ from rpcfw.middleware.idempotency.digest import digest_of
 _PART_BYTES = 256 * 1024
 _PART_ITEMS = 2000
 MAPS, LISTS = (dict, Mapping, MutableMapping), (list, Sequence, MutableSequence)
-MAP_HEADS = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
-LIST_HEADS = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
-"""The bytes with which a msgpack map or array can start."""
 EMPTY_MAP = b"\x80"
 _MAP_OF_ONE = b"\x81"
-_MAP_32, _ARRAY_32 = b"\xdf", b"\xdd"
-"""The first byte of a msgpack map or array whose length follows in four bytes."""
-_decode_items = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 def joined(encoded: Encoded) -> bytes:
@@ -72,11 +67,11 @@ def encode_in_parts(name: str, declared: Any, value: Any) -> msgspec.Raw:
         return encode(name, declared, value)
     is_dict = isinstance(value, dict)
     items = iter(value.items() if is_dict else value)
-    whole = bytearray((_MAP_32 if is_dict else _ARRAY_32) + len(value).to_bytes(4))
+    whole = bytearray((MAP_32 if is_dict else ARRAY_32) + len(value).to_bytes(4))
     try:
         while part := value.__class__(islice(items, _PART_ITEMS)):
             view = memoryview(encode(name, declared, part))
-            whole += view[_head_bytes(view) :]
+            whole += view[head_bytes(view) :]
     except ValueError:
         return encode(name, declared, value)  # this error has the position in the whole value
     return msgspec.Raw(whole)
@@ -107,8 +102,10 @@ def decode(name: str, declared: Any, encoded: Any) -> Any:
         raise ValueError(str(plan.decoding_error(error, data))) from error
 
 
-def decode_in_parts(name: str, declared: Any, encoded: Any) -> Any:
-    """Decode an attribute in short steps, between which another thread can run."""
+def decode_in_parts(
+    name: str, declared: Any, encoded: Any, decode: Callable[[str, Any, Any], Any] = decode
+) -> Any:
+    """Decode an attribute in short steps, between which another thread can run. `decode` decodes each part."""
     node = node_of(declared)
     kind = None if node.wrapped else node.cls  # its metadata may constrain the whole collection
     view = memoryview(encoded)
@@ -128,10 +125,10 @@ def decode_in_parts(name: str, declared: Any, encoded: Any) -> Any:
             continue
         if size > _PART_BYTES:
             # A single item is too large, so split the item itself.
-            item = decode_in_parts(name, types[-1], part[-1])
+            item = decode_in_parts(name, types[-1], part[-1], decode)
             decoded = {decode(name, types[0], part[0]): item} if is_map else [item]
         else:
-            head = (_MAP_32 if is_map else _ARRAY_32) + (len(part) // width).to_bytes(4)
+            head = (MAP_32 if is_map else ARRAY_32) + (len(part) // width).to_bytes(4)
             decoded = decode(name, declared, head + b"".join(part))
         if is_map:
             whole.update(decoded)
@@ -143,28 +140,6 @@ def decode_in_parts(name: str, declared: Any, encoded: Any) -> Any:
         # Aim a little below the size limit with the next part, and at most double the number of items.
         count = max(1, min(2 * count, count * _PART_BYTES // (size + size // 8)))
     return whole
-
-
-def _head_bytes(view: memoryview) -> int:
-    """Return the size of the header of a msgpack map or array."""
-    # Below 0xA0, the first byte includes the length. 0xDC and 0xDE have a 16-bit length, and 0xDD and 0xDF a 32-bit
-    # one.
-    if view[0] < 0xA0:
-        return 1
-    return 5 if view[0] & 1 else 3
-
-
-def items_of(view: memoryview, width: int) -> list[Any]:
-    """Return the encoded items of a msgpack array, or the alternating keys and values of a map.
-
-    `width` is the number of values in each entry: 1 for an array, and 2 for a map.
-    """
-    head = _head_bytes(view)
-    count = view[0] & 0xF if head == 1 else int.from_bytes(view[1:head])
-    array = bytearray(_ARRAY_32 + (count * width).to_bytes(4))
-    for start in range(head, len(view), _PART_BYTES):
-        array += view[start : start + _PART_BYTES]
-    return _decode_items(array)
 
 
 def comparable(declared: Any, values: list[Any]) -> bytes:

@@ -1,0 +1,48 @@
+"""A replicated service loads `service1`: a snapshot with field lists and private attributes, and a later log entry.
+
+Never regenerate these files. Add a folder for each new format.
+"""
+
+from pathlib import Path
+
+import pydantic
+
+import rpcfw
+from rpcfw.raft.services.state_machine import ServiceMachine
+
+SAMPLES = Path(__file__).parent / "service1"
+
+
+class Owner(pydantic.BaseModel):
+    name: str = ""
+
+
+class Voucher(pydantic.BaseModel):
+    limit: int = 1
+    _uses: int = 0
+    _shops: set[str]
+    _last_owner: Owner | None = None
+    _issuer: Owner | None = None
+
+
+@rpcfw.raft.replicated
+@rpcfw.service
+class Vouchers:
+    issuers: list[Owner]
+    vouchers: list[Voucher]
+
+    async def add(self, voucher: Voucher) -> None:
+        self.vouchers.append(voucher)
+
+
+def test_private_attributes_and_notes_about_fields_are_read() -> None:
+    machine = ServiceMachine(Vouchers)
+    machine.load((SAMPLES / "snapshot").read_bytes())
+    entry = (SAMPLES / "entry").read_bytes()
+    machine.apply(entry)
+    used, added = machine.instance.vouchers
+    assert (used._uses, used._shops, used._last_owner) == (2, {"north"}, Owner(name="Ada"))
+    assert used._issuer is machine.instance.issuers[0]
+    assert added.limit == 5
+    assert machine.fields_notes["add"].encode() in entry
+    assert not machine.attributes.needs_snapshot
