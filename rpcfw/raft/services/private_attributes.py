@@ -117,8 +117,8 @@ def _ways_to_restore(
     """Yield the corrections that may restore a private attribute, each with its result. The first are the smallest."""
     with contextlib.suppress(Exception):  # the comparison of any object may fail
         cls: Any = type(value)
-        # Without `__eq__`, as for a lock, `Comparison` decides.
-        if cls is type(derived) and (cls.__eq__ is object.__eq__ or value == derived):
+        has_no_equality = cls.__eq__ is object.__eq__  # as for a lock; `Comparison` then decides
+        if cls is type(derived) and (has_no_equality or value == derived):
             yield [], derived
     # Built-in data does not depend on an annotation. A further correction restores a deque or a `Counter`, for example.
     data = [*value] if isinstance(value, collections.deque) else value
