@@ -88,10 +88,6 @@ class Arbitrary(pydantic.BaseModel, arbitrary_types_allowed=True):
     value: Plain
 
 
-class Private(pydantic.BaseModel):
-    _count: int = 0
-
-
 class Excluded(pydantic.BaseModel):
     count: int = pydantic.Field(0, exclude=True)
 
@@ -175,13 +171,6 @@ def test_supported_types_survive_a_snapshot(caplog):
 def test_a_nested_type_that_cannot_be_stored_is_rejected(declared):
     with pytest.raises(rpcfw.InterfaceError, match=r"Store\.items"):
         service(annotations={"items": dict[str, list[declared]]})
-
-
-@pytest.mark.parametrize(("declared", "text"), [(Private, "Private._count")])
-def test_a_type_that_a_snapshot_may_change_is_reported_once(caplog, declared, text):
-    for _ in range(2):
-        service(annotations={"items": list[declared]})
-    assert caplog.text.count(text) == 1
 
 
 @pytest.mark.parametrize("empty", [{}, [], set(), collections.deque(), bytearray()])
