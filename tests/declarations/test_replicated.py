@@ -67,7 +67,7 @@ async def test_a_read_can_be_idempotent_on_the_interface_and_do_what_a_command_c
             await asyncio.sleep(0)
             return {*self.items, more}
 
-    async with rpcfw.raft.serve(Shop, address, data=tmp_path), rpcfw.connect(address) as client:
+    async with rpcfw.raft.serve(Shop, address, data=tmp_path, secret=False), rpcfw.connect(address) as client:
         await client.stub(Stock).add("tea")
         assert await client.stub(Stock).names() == {"tea", "milk"}
     assert "stubs cannot see" not in caplog.text
@@ -99,7 +99,7 @@ async def test_a_provider_cannot_mistake_a_default_for_the_state(address, tmp_pa
         async def quote(self, price: int = rpcfw.Depends(_price)) -> int:
             return price
 
-    async with rpcfw.raft.serve(Shop, address, data=tmp_path), rpcfw.connect(address) as client:
+    async with rpcfw.raft.serve(Shop, address, data=tmp_path, secret=False), rpcfw.connect(address) as client:
         with pytest.raises(rpcfw.RpcError, match="AttributeError"):
             await client.stub(Shop).quote()
     assert "read 'price' in the method instead" in caplog.text

@@ -57,6 +57,18 @@ class GuardedInterface(GuardedNotes):
         pass
 
 
+def checked_key() -> None:
+    if not has_key():
+        raise rpcfw.RpcError(rpcfw.Code.PERMISSION_DENIED, "wrong key")
+
+
+@raft.replicated
+class CheckedByDependency(Notes):
+    @raft.reads
+    async def get(self, key: None = rpcfw.Depends(checked_key)) -> str:
+        return ""
+
+
 async def backup(client, metadata):
     admin = rpcfw.with_options(client.stub(raft.Admin), metadata=metadata)
     return b"".join([part async for part in admin.backup()])
@@ -64,7 +76,13 @@ async def backup(client, metadata):
 
 @pytest.mark.parametrize(
     ("service", "middleware"),
-    [(Vault, []), (GuardedImplementation, []), (GuardedInterface, []), (Seats, [only_for(Seats, LOGIN)])],
+    [
+        (Vault, []),
+        (GuardedImplementation, []),
+        (GuardedInterface, []),
+        (CheckedByDependency, []),
+        (Seats, [only_for(Seats, LOGIN)]),
+    ],
 )
 def test_a_restricted_service_requires_a_decision_about_its_backup(service, middleware, tmp_path):
     with pytest.raises(ValueError, match=rf"{service.__name__}\.\w+ .*secret=False.*--no-peer-secret"):
