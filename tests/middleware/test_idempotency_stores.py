@@ -16,15 +16,15 @@ from redis.asyncio import Redis as Client
 
 import rpcfw
 from rpcfw import Code, Origin, RpcError
-from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, RedisIdempotencyStore
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, Outcome, RedisIdempotencyStore
 from rpcfw.middleware.idempotency import redis_records as records
-from rpcfw.middleware.idempotency.outcome import Outcome
 from rpcfw.registry.redis.errors import COMMANDS
 from rpcfw.registry.remote import StoreUnavailable
 from tests.middleware.fleet import METHODS, Gone, answers, outcome
 from tests.middleware.test_idempotency_cache import Shelf, counted, keyed
 from tests.registry.servers import Redis, Relay, owned
 from tests.stored.test_idempotency import RECORD_1
+from tests.support.one_tenant import one_tenant_cache
 from tests.support.virtual_time import now, virtual_time
 
 PLACE = METHODS["place"]
@@ -165,7 +165,7 @@ async def test_a_retry_runs_if_its_first_attempt_never_arrived(stores: list[Any]
 
 async def test_caches_share_results_and_reject_other_arguments(stores: list[Any]) -> None:
     act = counted()
-    one, two = (IdempotencyCache(store=store)(act) for store in stores)
+    one, two = (one_tenant_cache(store=store)(act) for store in stores)
     assert await one(keyed("k")) == await two(keyed("k")) == "run 1"
     error = await outcome(two, msgspec.structs.replace(keyed("k"), arguments=(2,)))
     assert error.code is Code.INVALID_ARGUMENT
@@ -176,7 +176,7 @@ async def test_caches_share_results_and_reject_other_arguments(stores: list[Any]
 
 @virtual_time
 async def test_a_call_with_other_arguments_does_not_get_a_true_duplicate_rejected() -> None:
-    handler = IdempotencyCache(store=Shelf())(counted())
+    handler = one_tenant_cache(store=Shelf())(counted())
     await handler(keyed("k"))
     other = msgspec.structs.replace(keyed("k"), arguments=(2,))
     wrong, right = await asyncio.gather(outcome(handler, other), outcome(handler, keyed("k")))
@@ -189,7 +189,7 @@ async def test_background_work_starts_if_the_caller_leaves_while_the_result_is_b
     context = SimpleNamespace(
         after_reply=SimpleNamespace(start=started.set, is_held=False), cancelled=True, orphaned=False
     )
-    handler = IdempotencyCache(store=Shelf())(answers("done"))
+    handler = one_tenant_cache(store=Shelf())(answers("done"))
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(handler(keyed("k", server_context=context)), 0.015)
     assert started.is_set()
@@ -198,7 +198,7 @@ async def test_background_work_starts_if_the_caller_leaves_while_the_result_is_b
 @virtual_time
 async def test_a_result_of_another_version_of_the_method_is_an_unknown_outcome() -> None:
     shelf = Shelf()
-    handler = IdempotencyCache(store=shelf)(counted())
+    handler = one_tenant_cache(store=shelf)(counted())
     await handler(keyed("k"))
     shelf.outcomes = dict.fromkeys(shelf.outcomes, Outcome(b"\x01"))
     assert (await outcome(handler, keyed("k"))).details == {"outcome": "unknown"}
@@ -272,7 +272,7 @@ async def test_an_outage_rejects_new_calls_until_it_ends(
     duplicate = await waiting(store)
     await relay.cut()
     assert is_unknown(await duplicate)
-    handler = IdempotencyCache(store=store)(counted())
+    handler = one_tenant_cache(store=store)(counted())
     error = await outcome(handler, keyed("new"))
     assert (error.code, error.executed, "127.0.0.1" in error.message) == (Code.UNAVAILABLE, False, False)
     assert caplog.text.count("the idempotency store is unavailable") == 1
@@ -360,7 +360,7 @@ class Empty:
 
 
 def serve(store: RedisIdempotencyStore) -> rpcfw.Server:
-    return rpcfw.serve(Empty(), listen="tcp://127.0.0.1:0", middleware=[IdempotencyCache(store=store)])
+    return rpcfw.serve(Empty(), listen="tcp://127.0.0.1:0", middleware=[one_tenant_cache(store=store)])
 
 
 async def test_the_last_server_closes_the_store(redis: Site) -> None:
@@ -390,13 +390,13 @@ def test_an_invalid_duration_is_named(wrong: dict[str, Any]) -> None:
 
 def test_an_error_whose_details_cannot_be_serialized_keeps_its_code() -> None:
     error = RpcError(Code.NOT_FOUND, "none", {"value": object()})
-    found = records.decode_outcome(PLACE, records.encode_outcome(PLACE, Outcome(error=error)))
+    found = Outcome.decode(PLACE, Outcome(error=error).encode(PLACE))
     assert str(found.error) == "NOT_FOUND: none"
 
 
 def test_a_declared_error_that_cannot_be_serialized_is_stored_as_an_internal_error() -> None:
     error = Gone(number=object())  # type: ignore[arg-type]
-    found = records.decode_outcome(PLACE, records.encode_outcome(PLACE, Outcome(error=error)))
+    found = Outcome.decode(PLACE, Outcome(error=error).encode(PLACE))
     assert str(found.error).startswith(f"INTERNAL: {PLACE.path} failed with Gone")
 
 

@@ -18,9 +18,8 @@ import rpcfw
 from rpcfw._core.codec import json_encoder
 from rpcfw._core.interface import spec_of
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache
-from rpcfw.middleware.idempotency.outcome import Outcome
-from rpcfw.middleware.idempotency.redis_records import decode_outcome, encode_outcome
+from rpcfw.middleware import IdempotencyCache, Outcome
+from tests.support.one_tenant import one_tenant_cache
 
 
 class Tables(sqlmodel.SQLModel, registry=sqlalchemy.orm.registry()):
@@ -133,7 +132,7 @@ async def test_a_replay_has_the_json_of_the_first_response(declared, wrap, middl
         async def run(self) -> declared:
             return wrap(data=[PAYMENT])
 
-    async with poster(Shop(), *middleware, IdempotencyCache()) as post:
+    async with poster(Shop(), *middleware, one_tenant_cache()) as post:
         first, replay = await post(), await post()
         binary = await post(accept="application/msgpack")
     assert first.json() == replay.json() == {"data": [json.loads(json_encoder(Payment)(PAYMENT))]}
@@ -168,7 +167,7 @@ def test_a_redis_record_keeps_both_copies():
 
     (method,) = spec_of(Shop).methods.values()
     outcome = Outcome(b"\x01", result_for_json=b"\x02")
-    assert decode_outcome(method, encode_outcome(method, outcome)) == outcome
+    assert Outcome.decode(method, outcome.encode(method)) == outcome
 
 
 def test_a_serializer_can_break_a_cycle():
