@@ -10,6 +10,7 @@ See "KV API guarantees" and "Interacting with etcd: watch historical changes of 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import math
 import random
@@ -36,6 +37,8 @@ CHECK_S = 10.0
 """Interval in seconds between full reads of a service's keys, which detect a stalled watch."""
 _CHECK_AFTER_BREAK_S = 2.0
 """Maximum random delay before reading the range after a lost connection, so that clients do not all read at once."""
+_MAX_LAG_S = 4.0
+"""How long the watch may stay silent after a poll has found a change, before it counts as stalled."""
 _GAP_S = 0.05
 """Minimum time between snapshots, so that a burst of changes does not copy all registrations each time."""
 
@@ -136,9 +139,19 @@ class EtcdFollower:
                 self._replace_all(await self._range())
                 self._check_at = loop.time() + CHECK_S
                 if self._known.by_address != before.by_address:
-                    raise StoreUnavailable(
-                        f"the etcd watch for {self._service} missed an update; reconnecting"
-                    )
+                    return await self._late_message(stream)
+
+    async def _late_message(self, stream: WatchStream) -> WatchResponse:
+        """Wait for the watch to show that it is alive, or raise `StoreUnavailable`.
+
+        A poll uses another connection, so it can see a change whose event is still on its way.
+        """
+        # If the event loop is blocked, one timeout can expire although the message has arrived.
+        for _ in range(2):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_MAX_LAG_S / 2):
+                    return await stream.next()
+        raise StoreUnavailable(f"the etcd watch for {self._service} missed an update; reconnecting")
 
     async def _range(self) -> RangeResponse:
         # Read one more than the limit, so that `SnapshotHub` detects and logs the excess.
