@@ -308,12 +308,12 @@ async def _warn_of_loss(source: Source) -> None:
 
 
 def _warn_of_ignored_tables(document: dict[str, Any], name: str) -> None:
-    from rpcfw.config.rules.document import MISPLACED, UNPREFIXED, is_misplaced, is_unprefixed
+    from rpcfw.config.rules.document import MISPLACED, UNPREFIXED, is_misplaced, unprefixed_table
 
     if is_misplaced(document, name):
         say(f"warning: {MISPLACED}")
-    if is_unprefixed(document):
-        say(f"warning: {UNPREFIXED}")
+    if table := unprefixed_table(document):
+        say(f"warning: {table}: {UNPREFIXED}")
 
 
 class _Warnings(logging.Handler):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import re
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -23,7 +25,7 @@ _COMPLETE: dict[str, dict[str, object]] = {
 """A valid value for each kind of rule that has fields. It represents the earlier rule that an amendment changes."""
 
 MISPLACED = "rpcfw.services: unknown table; did you mean rpcfw.rules.services?"
-UNPREFIXED = "rules: not read as traffic rules; did you mean rpcfw.rules.services?"
+UNPREFIXED = "not read as traffic rules; did you mean rpcfw.rules.services?"
 _TYPICAL_TARGET = re.compile(r"/?(\w+\.)*[A-Z]\w*([./]\w+)?")
 """Matches names such as `shop.Orders` and `shop.Orders/place`."""
 
@@ -33,18 +35,39 @@ def is_misplaced(document: dict[str, Any], name: str) -> bool:
     return any(folded(key).partition(".")[0] == "services" for key in select(document, ["rpcfw"], name))
 
 
-def is_unprefixed(document: dict[str, Any]) -> bool:
-    """Return whether a top-level `rules` table holds traffic rules, as opposed to settings of the application."""
-    table = _child(document, "rules")
-    targets = {name: value for name, value in table.items() if "." in str(name)} | _child(table, "services")
-    return any(_looks_like_rules(str(target), rules) for target, rules in targets.items())
+def unprefixed_table(document: dict[str, Any]) -> str:
+    """Return the name of a table that holds traffic rules outside `rpcfw.rules`, or an empty string.
+
+    Other tables belong to the application, so both the name and the keys of a table must be typical of rules.
+    """
+    for path, table in _tables(document):
+        parts = [*map(folded, path)]
+        if parts[:2] in (["rpcfw", "rules"], ["rpcfw", "services"]):  # `is_misplaced` covers the second
+            continue
+        if table and {*map(folded, table)} <= TargetRules.model_fields.keys() and _is_target(path, table):
+            return ".".join(f'"{part}"' if "." in part else part for part in path)
+    return ""
 
 
-def _looks_like_rules(target: str, table: object) -> bool:
-    """Return whether a table only has keys of rules, and either a service-like name or a canary percentage."""
-    if not (table and isinstance(table, dict) and {*map(folded, table)} <= TargetRules.model_fields.keys()):
-        return False
-    return bool(_TYPICAL_TARGET.fullmatch(target)) or "percent" in _child(table, "canary")
+def _tables(table: dict[str, Any], *path: str) -> Iterator[tuple[tuple[str, ...], dict[str, Any]]]:
+    """Yield the path and the content of each nested table."""
+    for key, value in table.items():
+        if isinstance(value, dict):
+            yield (*path, str(key)), value
+            yield from _tables(value, *path, str(key))
+
+
+def _is_target(path: tuple[str, ...], table: dict[str, Any]) -> bool:
+    """Return whether a table's path is that of a service or method, after an incomplete prefix."""
+    names = [*itertools.dropwhile(lambda name: folded(name) in ("rpcfw", "rules", "services"), path)]
+    is_typical = bool(_TYPICAL_TARGET.fullmatch(".".join(names)))
+    has_canary = "percent" in _child(table, "canary")
+    is_in_services = "services" in map(folded, path[: len(path) - len(names)])
+    is_quoted = len(names) == 1 and "." in names[0]
+    if is_in_services or is_quoted:
+        return is_typical or has_canary
+    # Names such as [Database] and [clients.Stock] are common in an application's settings.
+    return is_typical and has_canary
 
 
 def _child(table: dict[str, Any], name: str) -> dict[str, Any]:

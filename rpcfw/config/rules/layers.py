@@ -19,7 +19,7 @@ from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from rpcfw.config.keys import folded, select, warn_once
 from rpcfw.config.options import Options
-from rpcfw.config.rules.document import KEYED, MISPLACED, UNPREFIXED, by_key, is_misplaced, is_unprefixed
+from rpcfw.config.rules.document import KEYED, MISPLACED, UNPREFIXED, by_key, is_misplaced, unprefixed_table
 from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
 from rpcfw.config.snapshot import ConfigSnapshot, Layer, Setting
@@ -213,8 +213,8 @@ def split(name: str, document: dict[str, Any], problems: list[str] | None = None
     """
     if isinstance(document, Folder):
         return _split_folder(document, problems)
-    if is_unprefixed(document):
-        warn_once(name, "", UNPREFIXED)
+    if table := unprefixed_table(document):
+        warn_once(name, table, UNPREFIXED)
     select(document, ["rpcfw", "rules"], name)  # reports a misspelled table
     if problems is not None and is_misplaced(document, name):
         problems.append(f"{name}: {MISPLACED}")

@@ -1,6 +1,6 @@
 """The format of the `[rpcfw.rules]` table. Rules are data only: they contain no expressions or patterns.
 
-A `[rules]` table without the `rpcfw.` prefix belongs to your application. If its entries look like traffic rules,
+A table without the `rpcfw.rules.` prefix belongs to your application. If its entries look like traffic rules,
 processes and `rpcfw rules` warn that they do not apply.
 """
 

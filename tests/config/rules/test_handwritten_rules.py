@@ -45,7 +45,24 @@ def test_an_edit_finds_an_address_in_either_spelling(tmp_path):
         ('[Rules.services."Stock/count"]\ntimeout-s = 1', True),
         ('[rules."shop.Stock"]\nretries = 1', True),
         ("[rules.services.stock]\ncanary = {percent = 0, version = '2'}", True),
+        ('[services."shop.Stock"]\ntimeout_s = 1', True),
+        ("[services.Stock]\ntimeout_s = 1", True),
+        ("[services.shop.Stock]\ntimeout_s = 1", True),
+        ("[rules.services.shop.Stock]\ntimeout_s = 1", True),
+        ('["shop.Stock"]\nretries = 1', True),
+        ('["shop.Stock/count"]\nretries = 1', True),
+        ('[rpcfw."shop.Stock"]\nretries = 1', True),
+        ("[shop.Stock.canary]\npercent = 0\nversion = '2'", True),
+        ('[rpcfw.rules.services.Prices]\nretries = 1\n[services."shop.Stock"]\nretries = 1', True),
         ('[rpcfw.rules.services."shop.Stock"]\ntimeout_s = 1', False),
+        ("[rpcfw.rules.services.stock]\ncanary = {percent = 0, version = '2'}", False),
+        ("[rpcfw.client]\nretries = 1", False),
+        ("[Database]\ntimeout_s = 1", False),
+        ("[clients.Stock]\ntimeout_s = 1", False),
+        ("[services.mail]\nretries = 1", False),
+        ('[services."shop.Stock"]\nendpoints = ["stock:1"]', False),
+        ("canary = {percent = 5}", False),
+        ("[deploy]\ncanary = {percent = 5}", False),
         ("rules = ['a']", False),
         ("[rules]\nretries = 3\nservices = ['mail']", False),
         ("[rules.Express]\nweight = 3", False),
@@ -60,3 +77,12 @@ def test_rules_without_the_prefix_are_reported_but_settings_are_not(tmp_path, te
     shown = rules("show", path)
     assert shown.exit_code == 0
     assert ("did you mean rpcfw.rules.services?" in shown.stderr) == is_reported
+
+
+def test_the_warning_names_the_table_and_its_advice_works(tmp_path):
+    (path := tmp_path / "shop.toml").write_text('[services."shop.Stock"]\nretries = 1')
+    assert 'services."shop.Stock": not read as traffic rules' in rules("show", path).stderr
+    path.write_text('[rpcfw.rules.services."shop.Stock"]\nretries = 1')
+    shown = rules("show", path)
+    assert "retries" in shown.stdout
+    assert not shown.stderr
