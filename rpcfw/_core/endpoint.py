@@ -15,6 +15,8 @@ from collections.abc import Container, Mapping
 from types import MappingProxyType
 from urllib.parse import SplitResult, parse_qsl, quote, urlencode, urlsplit
 
+from rpcfw._core.text.url_typos import typo_in
+
 SCHEMES = ("tcp", "tls", "unix", "mem", "udp", "grpc", "grpcs")
 SECURE_SCHEMES = {"tcp": "tls", "udp": "tls", "unix": "tls", "grpc": "grpcs"}
 """Maps each unencrypted scheme to the one to use for TLS."""
@@ -130,8 +132,10 @@ def configured_endpoint(url: str | Endpoint, secure_scheme: str = "") -> Endpoin
         secure_scheme: The scheme to suggest for TLS, if it is not the usual one.
 
     Raises:
-        ValueError: The URL is invalid, or has a TLS option but is not encrypted.
+        ValueError: The URL is invalid or mistyped, or has a TLS option but is not encrypted.
     """
+    if isinstance(url, str) and (typo := typo_in(plain_url(url))):
+        raise ValueError(f"invalid endpoint {url!r}: {typo}")
     endpoint = Endpoint.parse(url)
     if name := _ignored_tls_option(endpoint.scheme, endpoint.labels):
         secure = secure_scheme or SECURE_SCHEMES[with_protocol(endpoint).scheme]
@@ -186,7 +190,8 @@ def _location_of(parts: SplitResult) -> tuple[str, int, str]:
         return parts.netloc, port or 0, ""
     host = parts.hostname
     if not host or port is None:
-        raise ValueError(f"missing host or port; expected a URL such as {parts.scheme}://127.0.0.1:7000")
+        missing = "port" if host else "host"
+        raise ValueError(f"missing {missing}; expected a URL such as {parts.scheme}://127.0.0.1:7000")
     return host, port, ""
 
 

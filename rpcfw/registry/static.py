@@ -8,13 +8,12 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 from rpcfw._core.endpoint import Endpoint, check_scheme_option, with_protocol
+from rpcfw._core.text.url_typos import typo_in_options
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.listing import ANY, Listing
 from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.snapshots import SnapshotHub
-
-_ADDRESS = re.compile(r"\S+:\d+/?")
 
 
 class StaticRegistry:
@@ -58,14 +57,11 @@ class StaticRegistry:
                 f"invalid static registry URL {url!r}; expected a list of addresses, "
                 "such as static://10.0.0.1:7000,10.0.0.2:7000"
             )
+        if re.search(r";|[^,\s]\s+[^,\s]", addresses):
+            raise ValueError(f"invalid static registry URL {url!r}: separate the addresses with commas")
+        if typo := typo_in_options(query):
+            raise ValueError(f"invalid static registry URL {url!r}: {typo}")
         options = [option for option in query.split("&") if option]
-        for option in options:
-            if address := _misplaced_address(option):
-                raise ValueError(
-                    f"invalid static registry URL {url!r}: {address} follows the options, which must come last and "
-                    "apply to every address; to give each address its own options, pass separate URLs, such as "
-                    "tcp://10.0.0.1:7000?zone=eu; if the comma is part of a label, write it as %2C"
-                )
         schemes = [option.removeprefix("scheme=") for option in options if option.startswith("scheme=")]
         scheme = schemes[-1] if schemes else "tcp"
         check_scheme_option(scheme, [option.partition("=")[0] for option in options])
@@ -101,17 +97,6 @@ class StaticRegistry:
 
     def _first_watcher(self, service: str) -> None:
         self._hub.publish(service, self._listing.registrations(service))
-
-
-def _misplaced_address(option: str) -> str:
-    """Return the server address in an option such as `zone=eu,10.0.0.2:7000`, or an empty string if there is none."""
-    value, *items = option.split(",")
-    for item in items:
-        address, has_options, _ = item.strip().partition("?")
-        # A label can itself be a list of addresses, as in `peers=a:1,b:2`.
-        if _ADDRESS.fullmatch(address) and (has_options or not _ADDRESS.fullmatch(value)):
-            return address
-    return ""
 
 
 def named(listing: Listing) -> frozenset[str]:

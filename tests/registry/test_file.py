@@ -141,7 +141,7 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
         (
             "s.toml",
             '[services]\n"a" = []\n"b" = [\n"tcp://x"]',
-            "line 4: b: invalid endpoint 'tcp://x': missing host or port",
+            "line 4: b: invalid endpoint 'tcp://x': missing port",
         ),
         ("s.toml", '[services."a"]\nendpoint = []\n', "line 2: a: 'endpoint' is not a valid key"),
         (

@@ -103,7 +103,7 @@ async def test_a_url_lists_addresses() -> None:
 @pytest.mark.parametrize(
     ("listed", "message"),
     [
-        (["tcp://10.0.0.1"], "*: invalid endpoint 'tcp://10.0.0.1': missing host or port"),
+        (["tcp://10.0.0.1"], "*: invalid endpoint 'tcp://10.0.0.1': missing port"),
         (["tcp://10.0.0.1:1", "tcp://10.0.0.1:1?weight=2"], "*: tcp://10.0.0.1:1 is listed twice"),
         (
             {"shop.Orders": "tcp://10.0.0.1:7000"},

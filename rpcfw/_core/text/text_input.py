@@ -113,7 +113,10 @@ def hint_at(text: str, at: int) -> str:
     quote = first if first in _TYPOGRAPHIC else ""
     if first in ('"', "'"):  # a string that only ends with a typographic quote
         quote = next((character for character in rest if character in _TYPOGRAPHIC), "")
-    return f"; replace the typographic quote {quote} with {_TYPOGRAPHIC[quote]}" if quote else ""
+    if quote:
+        return f"; replace the typographic quote {quote} with {_TYPOGRAPHIC[quote]}"
+    is_second_string = before.endswith(('"', "'")) and re.match(r"""("[^"]*"|'[^']*')\s*([,\]#]|$)""", rest)
+    return "; a comma may be missing between two strings" if is_second_string else ""
 
 
 def _encoding_error(error: UnicodeDecodeError, earlier_lines: int = 0) -> TextError:
