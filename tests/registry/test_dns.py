@@ -274,6 +274,97 @@ async def test_srv_weights_are_shares_and_zero_is_a_small_one() -> None:
     assert await weights_of(0, 3) == [1, 300]
 
 
+async def weights_by_target(*records: tuple[int, int]) -> list[list[int]]:
+    """Return the endpoint weights of each SRV target, given its weight and its number of addresses."""
+    lookup = Planned()
+    lookup.srv = targets(*(weight for weight, _ in records))
+    for number, (_, count) in enumerate(records):
+        lookup.hosts[f"h{number}"] = DnsAnswer(tuple(f"10.0.{number}.{low}" for low in range(count)), 60.0)
+    found = await finder(lookup).find()
+    return [
+        [endpoint.weight for endpoint, _ in found.endpoints if endpoint.port == 7000 + number]
+        for number in range(len(records))
+    ]
+
+
+async def test_the_addresses_of_a_srv_target_share_its_weight() -> None:
+    assert await weights_by_target((90, 1), (10, 4)) == [[180], [5, 5, 5, 5]]
+    assert await weights_by_target((90, 3), (10, 2)) == [[30, 30, 30], [5, 5]]
+    assert await weights_by_target((1, 1), (1, 3)) == [[3], [1, 1, 1]]
+    assert await weights_by_target((0, 1), (0, 2)) == [[100], [50, 50]]
+    assert await weights_by_target((1, 1), (0, 2)) == [[200], [1, 1]]
+    assert await weights_by_target((7, 1), (3, 0)) == [[7], []]
+
+
+async def test_srv_weights_stay_small_and_positive_with_many_addresses() -> None:
+    for weights in await weights_by_target(*((1, count) for count in range(1, 41))):
+        assert sum(weights) == pytest.approx(1000, rel=0.02)
+    assert await weights_by_target((1, 2500)) == [[1] * 2500]
+
+
+async def test_an_address_of_two_srv_targets_has_both_weights_within_its_best_priority() -> None:
+    lookup = Planned()
+    records = [(1, 30, "a"), (1, 20, "alias"), (1, 50, "b"), (2, 99, "a")]
+    lookup.srv = DnsAnswer(tuple(SrvRecord(*record, 7000) for record in records), 60.0)
+    one, other = DnsAnswer(("10.0.0.1",), 60.0), DnsAnswer(("10.0.0.2",), 60.0)
+    lookup.hosts = {"a": one, "alias": one, "b": other}
+    found = await finder(lookup).find()
+    assert [(endpoint.weight, priority) for endpoint, priority in found.endpoints] == [(50, 1), (50, 1)]
+
+
+class Families(Planned):
+    """Answers by the kind of record, for every host."""
+
+    def __init__(self, **answers: DnsAnswer | str) -> None:
+        super().__init__()
+        self.answers = answers
+        self.srv = targets(1)
+
+    async def addresses(self, host: str, kind: str) -> DnsAnswer:
+        return _given(self.answers[kind])
+
+
+FOUR, SIX, NXDOMAIN = (
+    DnsAnswer(("10.0.0.1",), 60.0),
+    DnsAnswer(("fd00::1",), 60.0),
+    DnsAnswer((), exists=False),
+)
+
+
+@pytest.mark.parametrize("port", [7000, None])
+@pytest.mark.parametrize("missing", [DnsAnswer(()), NXDOMAIN, "no answer"])
+async def test_a_missing_family_does_not_drop_the_other(missing: DnsAnswer | str, port: int | None) -> None:
+    for lookup, host in (
+        (Families(A=FOUR, AAAA=missing), "10.0.0.1"),
+        (Families(A=missing, AAAA=SIX), "fd00::1"),
+    ):
+        found = await Finder("shop.test", port, lookup, DnsOptions(family="any")).find()
+        assert [endpoint.host for endpoint, _ in found.endpoints] == [host]
+        assert (found.problem, found.ttl_s) == (("no answer", 0.0) if missing == "no answer" else ("", 60.0))
+
+
+@pytest.mark.parametrize("port", [7000, None])
+async def test_a_failing_family_keeps_its_addresses_until_the_name_is_gone(port: int | None) -> None:
+    lookup = Families(A=FOUR, AAAA=SIX)
+    names = Finder("shop.test", port, lookup, DnsOptions(family="any"))
+    await names.find()
+    lookup.answers = {"A": DnsAnswer(("10.0.0.2",), 60.0), "AAAA": "no answer"}
+    for _ in range(2):
+        assert [endpoint.host for endpoint, _ in (await names.find()).endpoints] == ["10.0.0.2", "fd00::1"]
+    lookup.answers["A"] = "no answer"
+    with pytest.raises(LookupFailed):
+        await names.find()
+    lookup.answers["A"] = NXDOMAIN
+    found = await names.find()
+    assert not found.endpoints
+    assert "does not exist" in found.problem
+
+
+async def test_a_failed_ipv4_lookup_does_not_switch_to_ipv6() -> None:
+    with pytest.raises(LookupFailed):
+        await Finder("shop.test", 7000, Families(A="no answer", AAAA=SIX), DnsOptions()).find()
+
+
 async def test_a_srv_host_without_an_answer_keeps_its_last_address() -> None:
     lookup = Planned()
     lookup.srv = targets(1, 1)
@@ -380,6 +471,11 @@ async def test_the_same_failure_is_logged_once(
         ("dns://10.0.0.1", "expected a DNS name as the path"),
         ("dns:///a/b:1", "expected a DNS name as the path"),
         ("dns:///shop.test:x", "port must be an integer between 1 and 65535, got 'x'"),
+        ("dns:///[::1]", "missing port in '::1'; use [::1]:7000"),
+        ("dns:///::1:7000", "put an IPv6 address in brackets"),
+        ("dns:///a.test:7000,b.test:7000", "expected one DNS name"),
+        ("dns:///a.test,b.test:7000", "expected one DNS name"),
+        ("dns:///shop.test:7000?zone=a & weight=0", "remove the space"),
         ("dns:///shop.test:0", "port must be between 1 and 65535, got 0"),
         ("dns://ns.test/shop.test:7000", "the name server 'ns.test' must be an IP address"),
         ("dns:///shop.test:7000?scheme=unix", "scheme='unix' is not supported with DNS"),

@@ -1,12 +1,21 @@
-"""The system's search list, as in a Kubernetes pod."""
+"""The system's hosts file, and its search list as in a Kubernetes pod."""
 
 import dns.asyncresolver
 import dns.name
 import pytest
 
+from rpcfw.registry import open_registry
 from rpcfw.registry.dns.endpoints import DnsOptions, Finder
 from rpcfw.registry.dns.lookup import DnsResolver, LookupFailed
 from tests.registry.name_server import own_name_server
+from tests.registry.test_dns import first, opened
+
+
+@pytest.fixture(autouse=True)
+def hosts_file(tmp_path, monkeypatch):
+    path = tmp_path / "hosts"
+    monkeypatch.setattr("rpcfw.registry.dns.lookup._HOSTS", str(path), raising=False)
+    return path
 
 
 @pytest.fixture
@@ -78,3 +87,54 @@ async def test_a_changed_resolv_conf_applies_to_the_next_lookup(first_records, t
         assert len((await resolver.addresses("shop", "A")).records) == len(first_records)
         path.write_text("nameserver 127.0.0.1\nsearch office\n")
         assert (await resolver.addresses("shop", "A")).records == ("127.0.0.2",)
+
+
+HOSTS = b"""\xef\xbb\xbf127.0.0.2\tStock.test stock  # caf\xe9 shop.test\r
+127.0.0.3 stock.test
+127.0.0.3 stock.test
+#127.0.0.4 stock.test
+nonsense stock.test
+
+::1 six.test stock
+"""
+
+
+@pytest.mark.parametrize(
+    ("target", "addresses"),
+    [
+        ("localhost:1", ["127.0.0.1"]),
+        ("LOCALHOST.:1?family=any", ["127.0.0.1", "[::1]"]),
+        ("127.0.0.9:1", ["127.0.0.9"]),
+        ("127.0.0.9:1?family=any", ["127.0.0.9"]),
+        ("[::1]:1", ["[::1]"]),
+        ("stock.test:1", ["127.0.0.2", "127.0.0.3"]),
+        ("STOCK:1", ["127.0.0.2"]),
+        ("stock:1?family=6", ["[::1]"]),
+        ("six.test:1", ["[::1]"]),
+    ],
+)
+async def test_local_names_and_addresses_need_no_query(names, hosts_file, target, addresses):
+    hosts_file.write_bytes(HOSTS)
+    assert await first(open_registry(f"dns:///{target}")) == [f"tcp://{address}:1" for address in addresses]
+    assert names.query_received == []
+
+
+async def test_a_changed_hosts_file_applies_to_the_next_lookup(names, hosts_file):
+    await names.serve([("shop.test", "A", "127.0.0.1")])
+    resolver = DnsResolver(timeout_s=30)
+    for content, address in [(HOSTS, "127.0.0.1"), (b"127.0.0.5 shop.test", "127.0.0.5"), (b"", "127.0.0.1")]:
+        hosts_file.write_bytes(content)
+        assert (await resolver.addresses("shop.test", "A")).records == (address,)
+
+
+async def test_the_hosts_file_applies_to_srv_targets(names, hosts_file):
+    hosts_file.write_bytes(HOSTS)
+    await names.serve([("_shop._tcp.two", "SRV", "1 1 7000 stock.")])
+    assert await hosts("_shop._tcp", None) == ["127.0.0.2"]
+
+
+async def test_a_name_server_in_the_url_replaces_the_hosts_file(names, hosts_file):
+    hosts_file.write_bytes(HOSTS)
+    await names.serve([("stock.test", "A", "127.0.0.8")])
+    assert await first(opened(names, "stock.test:1")) == ["tcp://127.0.0.8:1"]
+    assert await first(opened(names, "127.0.0.9:1")) == ["tcp://127.0.0.9:1"]

@@ -23,6 +23,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.url_typos import typo_in_options
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.dns.endpoints import DnsOptions, Finder, Ranked
 from rpcfw.registry.dns.lookup import DnsResolver, Lookup, LookupFailed
@@ -45,10 +46,10 @@ class DnsRegistry:
     """A read-only registry that discovers servers through DNS. It only sends queries while a service is watched.
 
     Args:
-        name: The DNS name to resolve. It may contain the placeholder `{service}`. Without it, all services resolve to
-            the same servers.
+        name: The DNS name to resolve, or an IP address. It may contain the placeholder `{service}`. Without it, all
+            services resolve to the same servers.
         port: The servers' port, or `None` to look up SRV records.
-        lookup: The resolver. Defaults to the system's name servers. The hosts file is not used.
+        lookup: The resolver. Defaults to the system's hosts file and name servers.
         options: The settings for converting records to endpoints.
         rng: The random number generator for jitter.
 
@@ -66,9 +67,12 @@ class DnsRegistry:
         rng: random.Random | None = None,
     ) -> None:
         if port is None and not name.startswith("_"):
-            raise ValueError(
-                f"missing port in {name!r}; use {name}:7000, or an SRV record name such as _orders._tcp.{name}"
+            fix = (
+                f"[{name}]:7000"
+                if ":" in name
+                else f"{name}:7000, or an SRV record name such as _orders._tcp.{name}"
             )
+            raise ValueError(f"missing port in {name!r}; use {fix}")
         if port is not None and not 0 < port < 1 << 16:
             raise ValueError(f"port must be between 1 and 65535, got {port}")
         self._name = name
@@ -100,9 +104,9 @@ class DnsRegistry:
     @classmethod
     def _read(cls, url: str) -> DnsRegistry:
         parts = urlsplit(url)
-        name, _, port = unquote(parts.path).removeprefix("/").partition(":")
-        if not name or "/" in name:
-            raise ValueError("expected a DNS name as the path, as in dns:///shop.example:7000")
+        name, port = _name_and_port(unquote(parts.path).removeprefix("/"))
+        if typo := typo_in_options(parts.query):
+            raise ValueError(typo)
         if port and not (port.isascii() and port.isdigit()):
             raise ValueError(f"port must be an integer between 1 and 65535, got {port!r}")
         query = dict(parse_qsl(parts.query, keep_blank_values=True))
@@ -267,6 +271,22 @@ class _Followed:
     endpoints: tuple[Ranked, ...] | None = None
     problem: str = ""
     requested: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+
+
+def _name_and_port(path: str) -> tuple[str, str]:
+    """Split the path of a URL into a name or an IP address, and a port, which may be empty."""
+    if not path or "/" in path:
+        raise ValueError("expected a DNS name as the path, as in dns:///shop.example:7000")
+    if re.search(r"[,;\s]", path):
+        raise ValueError(
+            "expected one DNS name without spaces; for several, use static://HOST:PORT,HOST:PORT"
+        )
+    if bracketed := re.fullmatch(r"\[(.+)\](?::(.*))?", path):
+        return str(ipaddress.IPv6Address(bracketed[1])), bracketed[2] or ""
+    name, _, port = path.partition(":")
+    if not name or ":" in port:
+        raise ValueError("expected NAME:PORT; put an IPv6 address in brackets, as in dns:///[::1]:7000")
+    return name, port
 
 
 def _number(query: dict[str, str], name: str, default: float) -> float:

@@ -8,18 +8,23 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import itertools
+import math
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from fractions import Fraction
 from types import MappingProxyType
 
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint, check_scheme_option
 from rpcfw._core.text.logs import get_logger
-from rpcfw.registry.dns.lookup import DnsAnswer, Lookup, LookupFailed, SrvRecord
+from rpcfw.registry.dns.lookup import DnsAnswer, Lookup, LookupFailed, SrvRecord, of_kind
 
 log = get_logger("rpcfw.registry")
 
 MAX_TARGETS = 256
 """Maximum number of SRV records used per name, not counting those whose addresses are in the same response."""
 _MAX_CONCURRENT_LOOKUPS = 16
+_MAX_SCALE = 1000
+"""The largest factor by which weights are multiplied to make them integers. Beyond it, they are rounded."""
 _FAMILIES = {"auto": ("A", "AAAA"), "4": ("A",), "6": ("AAAA",), "any": ("A", "AAAA")}
 
 
@@ -85,11 +90,11 @@ class Found:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Host:
-    """The result of resolving a host name: its addresses, their TTL, and whether the name exists."""
+    """The result of resolving a host name: its addresses, their TTL, and any error that left a usable result."""
 
     addresses: tuple[str, ...] = ()
     ttl_s: float = 0.0
-    exists: bool = True
+    problem: str = ""
 
 
 class Finder:
@@ -108,12 +113,12 @@ class Finder:
         """Query DNS and return the endpoints for the name. Raise `LookupFailed` if there is no usable response."""
         if self._port is None:
             return await self._by_targets()
-        host = await self._addresses(self.name)
+        host = self._hosts[self.name] = await self._addresses(self.name)
         weight = self._options.weight
         endpoints = [
             (self._endpoint(self.name, address, self._port, weight), 0) for address in host.addresses
         ]
-        return Found(tuple(endpoints), host.ttl_s, "" if host.exists else _missing(self.name))
+        return Found(tuple(endpoints), host.ttl_s, host.problem)
 
     async def _by_targets(self) -> Found:
         """Look up the SRV records and resolve each target host to its IP addresses.
@@ -140,8 +145,8 @@ class Finder:
             # A TTL of 0 retries the failed lookups after `min_ttl_s`.
             return Found(endpoints, 0.0, str(failures[0]))
         ttl_s = min([answer.ttl_s or 0.0, *(host.ttl_s for host in self._hosts.values())])
-        missing = [name for name, host in self._hosts.items() if not host.exists]
-        return Found(endpoints, ttl_s, _missing(missing[0].removesuffix(".")) if missing else "")
+        problem = next((host.problem for host in self._hosts.values() if host.problem), "")
+        return Found(endpoints, ttl_s, problem)
 
     async def _update_hosts(self, names: Sequence[str]) -> list[LookupFailed]:
         """Resolve the hosts into `_hosts`, and return the failures. Raises `LookupFailed` if all lookups fail."""
@@ -168,13 +173,21 @@ class Finder:
         domain = self.name.split(".", 2)[-1]
         endpoints: dict[str, Ranked] = {}
         for priority, group in itertools.groupby(targets, lambda target: target.priority):
-            alike = [*group]
-            for target, share in zip(alike, _shares([target.weight for target in alike]), strict=True):
-                for address in self._hosts[target.host].addresses:
-                    endpoint = self._endpoint(domain, address, target.port, share)
-                    # The targets are sorted, so an address that appears twice keeps its lowest priority number.
-                    endpoints.setdefault(endpoint.address, (endpoint, priority))
+            for (address, port), weight in self._address_weights([*group]).items():
+                endpoint = self._endpoint(domain, address, port, weight)
+                # The targets are sorted, so an address that appears twice keeps its lowest priority number.
+                endpoints.setdefault(endpoint.address, (endpoint, priority))
         return tuple(endpoints.values())
+
+    def _address_weights(self, targets: Sequence[SrvRecord]) -> dict[tuple[str, int], int]:
+        """Divide each target's weight among its addresses, and return the weights by address and port."""
+        parts: dict[tuple[str, int], Fraction] = defaultdict(Fraction)
+        for target, share in zip(targets, _shares([target.weight for target in targets]), strict=True):
+            addresses = self._hosts[target.host].addresses
+            for address in addresses:
+                parts[address, target.port] += Fraction(share, len(addresses))
+        scale = min(math.lcm(*(part.denominator for part in parts.values())), _MAX_SCALE)
+        return {key: max(round(part * scale), 1) for key, part in parts.items()}
 
     async def _resolve_host(self, host: str, gate: asyncio.Semaphore) -> _Host | LookupFailed:
         async with gate:
@@ -185,18 +198,43 @@ class Finder:
 
     async def _addresses(self, host: str) -> _Host:
         """Return a host's addresses in the configured families, or raise `LookupFailed`."""
-        found: list[str] = []
-        ttls: list[float] = []
+        if self._options.family == "any":
+            return await self._both_families(host)
         for kind in _FAMILIES[self._options.family]:
-            answer = self._additional.get((host, kind)) or await self._lookup.addresses(host, kind)
+            answer = await self._answer(host, kind)
             if not answer.exists:
-                return _Host(exists=False)
+                return _Host(problem=_missing(host))
             if answer.records:
-                found.extend(answer.records)
-                ttls.append(answer.ttl_s or 0.0)
-                if self._options.family == "auto":
-                    break
-        return _Host(tuple(found), min(ttls, default=0.0))
+                return _Host(answer.records, answer.ttl_s or 0.0)
+        return _Host()
+
+    async def _both_families(self, host: str) -> _Host:
+        """Return a host's IPv4 and IPv6 addresses. If only one lookup fails, that family keeps its previous ones.
+
+        Some name servers deny that a name exists, or fail, if it only has addresses of the other family (RFC 4074).
+        """
+        answers: list[DnsAnswer] = []
+        failure: LookupFailed | None = None
+        kept: tuple[str, ...] = ()
+        for kind in _FAMILIES["any"]:
+            try:
+                answers.append(await self._answer(host, kind))
+            except LookupFailed as error:
+                failure = failure or error
+                kept = of_kind(self._hosts.get(host, _Host()).addresses, kind)
+        found = tuple(address for answer in answers for address in answer.records)
+        if not found and not all(answer.exists for answer in answers):
+            return _Host(problem=_missing(host))
+        if failure is None:
+            return _Host(
+                found, min((answer.ttl_s or 0.0 for answer in answers if answer.records), default=0.0)
+            )
+        if not found:
+            raise failure
+        return _Host(found + kept, 0.0, str(failure))
+
+    async def _answer(self, host: str, kind: str) -> DnsAnswer:
+        return self._additional.get((host, kind)) or await self._lookup.addresses(host, kind)
 
     def _endpoint(self, name: str, address: str, port: int, weight: int) -> Endpoint:
         labels = self._options.labels
@@ -206,7 +244,7 @@ class Finder:
 
 
 def _missing(name: str) -> str:
-    return f"{name} does not exist in DNS"
+    return f"{name.removesuffix('.')} does not exist in DNS"
 
 
 def _bounded(name: str, targets: Sequence[SrvRecord]) -> list[SrvRecord]:

@@ -2,6 +2,8 @@
 
 This is the only module that uses dnspython, and it does not expose any of that library's types.
 
+IP addresses, `localhost` and the names in the hosts file need no query.
+
 A search domain that returns an error or no records is skipped. If one does not respond within `timeout_s`, the lookup
 fails.
 """
@@ -11,6 +13,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
+import ipaddress
 import os
 from collections.abc import Iterable, Mapping
 from types import ModuleType
@@ -18,6 +22,7 @@ from typing import Any, Protocol
 
 MISSING = "the DNS registry requires dnspython; install it with: pip install 'rpcfw[dns]'"
 _RESOLV_CONF = "/etc/resolv.conf"
+_HOSTS = os.path.expandvars(r"%SystemRoot%\System32\drivers\etc\hosts") if os.name == "nt" else "/etc/hosts"
 _OTHER_FAMILY = {"A": "AAAA", "AAAA": "A"}
 
 
@@ -70,7 +75,8 @@ class DnsResolver:
     """A resolver that queries a specific name server or the system's name servers.
 
     Args:
-        nameserver: The name server's IP address. If empty, the system's name servers and search list are used.
+        nameserver: The name server's IP address. If empty, the system's hosts file, name servers and search list are
+            used.
         port: The name server's port.
         timeout_s: The timeout for one lookup in seconds, including retries and TCP fallback.
 
@@ -88,6 +94,8 @@ class DnsResolver:
 
     async def addresses(self, host: str, kind: str) -> DnsAnswer:
         """Return a host's `A` or `AAAA` records, depending on `kind`, or raise `LookupFailed`."""
+        if local := self._local_addresses(host):
+            return DnsAnswer(of_kind(local, kind), 0.0)
         answer = await self._ask(host, kind)
         return DnsAnswer(_addresses_in(answer.records), answer.ttl_s, answer.exists)
 
@@ -101,6 +109,15 @@ class DnsResolver:
             if record.target.to_text() != "." and record.port  # "." means that the service is not offered
         }
         return dataclasses.replace(answer, records=tuple(sorted(targets)))
+
+    def _local_addresses(self, host: str) -> Iterable[str]:
+        """Return the addresses of both families that are known without a query. If there are any, DNS is not used."""
+        with contextlib.suppress(ValueError):
+            return [str(ipaddress.ip_address(host.removesuffix(".")))]
+        name = host.removesuffix(".").lower()
+        if not self._nameserver and (listed := _read_hosts(_HOSTS, _version_of(_HOSTS)).get(name)):
+            return listed
+        return ["127.0.0.1", "::1"] if name == "localhost" else []  # RFC 6761, section 6.3
 
     async def _ask(self, name: str, kind: str) -> DnsAnswer:
         """Send a query, and return an answer whose records are still dnspython's objects."""
@@ -193,6 +210,30 @@ class DnsResolver:
         if self._nameserver:
             resolver.nameservers, resolver.port = [self._nameserver], self._port
         return resolver
+
+
+def of_kind(addresses: Iterable[str], kind: str) -> tuple[str, ...]:
+    """Return the IPv4 addresses if `kind` is `A`, or the IPv6 addresses if it is `AAAA`."""
+    return tuple(sorted(address for address in addresses if (":" in address) == (kind == "AAAA")))
+
+
+@functools.lru_cache(maxsize=1)
+def _read_hosts(path: str, version: object) -> Mapping[str, set[str]]:
+    """Return the addresses of each name in a hosts file. The result is cached until `version` changes."""
+    try:
+        with open(path, encoding="utf-8-sig", errors="replace") as file:
+            lines = [line.partition("#")[0].split() for line in file]
+    except (FileNotFoundError, PermissionError):
+        return {}
+    except OSError as error:
+        raise LookupFailed(f"failed to read {path}: {error.strerror}") from None
+    hosts: dict[str, set[str]] = {}
+    for written, *names in filter(None, lines):
+        with contextlib.suppress(ValueError):  # the system also skips invalid lines
+            address = str(ipaddress.ip_address(written))
+            for name in names:
+                hosts.setdefault(name.removesuffix(".").lower(), set()).add(address)
+    return hosts
 
 
 def _version_of(path: str) -> object:
