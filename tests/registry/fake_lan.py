@@ -40,6 +40,7 @@ class Packet:
     at: float
     source: tuple[Any, ...]
     data: bytes
+    is_multicast: bool = True
 
     @property
     def kind(self) -> str:
@@ -69,8 +70,10 @@ class Socket:
     def bind(self, address: tuple[Any, ...]) -> None:
         if address[0] in self.host.tentative:
             raise OSError("cannot assign requested address")
+        if address[1] in self.host.taken_ports:
+            raise OSError("address already in use")
         self.host.before("bind")
-        self.address = (address[0], address[1] or next(self.host.ports), *address[2:])
+        self.address = (address[0], address[1] or next(self.host.lan.ports), *address[2:])
 
     def setblocking(self, is_blocking: bool) -> None: ...
 
@@ -108,14 +111,16 @@ class Socket:
     def sendto(self, data: bytes, destination: tuple[Any, ...]) -> None:
         lan = self.host.lan
         self.host.before("send")
-        packet = Packet(lan.now, self.address, data)
-        self.host.sent.append(packet)
         is_multicast = ipaddress.ip_address(destination[0]).is_multicast
+        packet = Packet(lan.now, self.address, data, is_multicast)
+        self.host.sent.append(packet)
         for other in [each for host in lan.hosts for each in host.sockets]:
             on_link = other.link == self.link and other.family == self.family
             is_addressed = on_link if is_multicast else other.address[0] == destination[0]
             if is_addressed and other.address[1] == destination[1]:
                 lan.loop.call_later(other.host.latency_s, other.deliver, packet)
+                if not is_multicast:
+                    return  # if processes share a port, only one of them receives a unicast packet
 
     def deliver(self, packet: Packet) -> None:
         if self in self.host.sockets and self.protocol is not None and not self.host.drops(packet):
@@ -128,6 +133,7 @@ class Host:
     Attributes:
         interfaces: The addresses of each interface, with their prefix lengths.
         tentative: The addresses that are listed, but cannot be bound yet.
+        taken_ports: The ports that other programs have bound.
         failing: The operations that raise `OSError`: list, join IPv4, join IPv6, bind, connect or send.
         drops: Returns whether an incoming packet is lost.
         latency_s: The delay of incoming packets.
@@ -137,12 +143,12 @@ class Host:
         self.lan = lan
         self.interfaces = {"lo": ["127.0.0.1/8", "::1/128"], "eth0": addresses}
         self.tentative: set[str] = set()
+        self.taken_ports: set[int] = set()
         self.failing: set[str] = set()
         self.drops: Callable[[Packet], bool] = lambda packet: False
         self.latency_s = LATENCY_S
         self.sockets: list[Socket] = []
         self.sent: list[Packet] = []
-        self.ports = itertools.count(40_000)
         self.registry = ZeroconfRegistry.from_url(url)
 
     def before(self, operation: str) -> None:
@@ -212,6 +218,7 @@ class Lan:
     def __init__(self, loop: asyncio.AbstractEventLoop, patch: pytest.MonkeyPatch) -> None:
         self.loop = loop
         self.hosts: list[Host] = []
+        self.ports = itertools.count(40_000)
         self.cleanup = contextlib.AsyncExitStack()
         self._started_at = loop.time()
         sockets = SimpleNamespace(**vars(socket) | {"socket": Socket})

@@ -412,6 +412,8 @@ def packet(port: int, group: str, service: str = "shop.Orders", label: str = "f"
     made: list[bytes] = []
 
     class Wire:
+        query_port = 0
+
         async def open(self) -> None: ...
 
         def announce(self, info: object) -> None:

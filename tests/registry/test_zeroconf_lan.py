@@ -393,6 +393,140 @@ async def test_an_outage_is_not_reported_as_an_empty_service(lan, virtual_clock,
     assert watcher.snapshots == []
 
 
+# ---------------------------------------------------------------------------------------------- lost multicast
+
+
+def lose_multicast(*hosts: Host) -> None:
+    """Drop the multicast packets that reach these hosts from other hosts."""
+    for host in hosts:
+        own = {address.partition("/")[0] for each in host.interfaces.values() for address in each}
+        host.drops = lambda packet, own=own: packet.is_multicast and packet.source[0] not in own
+
+
+@pytest.mark.parametrize("ttl_s", [1, 15, 120])
+@pytest.mark.parametrize("both_ways", [False, True])
+async def test_the_servers_of_a_host_stay_listed_without_multicast(lan, virtual_clock, both_ways, ttl_s):
+    urls = [ONE, "tcp://10.0.0.1:7001"]
+    servers = [lan.host("10.0.0.1/24", options=f"ttl_s={ttl_s}") for _ in urls]
+    for server, url in zip(servers, urls, strict=True):
+        await server.register(url)
+    client = lan.host(CLIENT)
+    watcher = client.watch()
+    await asyncio.sleep(1)
+    lose_multicast(client, *(servers if both_ways else ()))
+    await asyncio.sleep(4 * ttl_s)
+    assert watcher.snapshots == [urls]
+
+
+@pytest.mark.parametrize("address", ["10.0.0.{}/24", "fd00::{}/64"])
+async def test_many_registrations_behind_a_proxy_stay_listed_without_multicast(lan, virtual_clock, address):
+    server, client = (lan.host(address.format(number), interface="all") for number in (1, 9))
+    urls = [f"tcp://192.0.2.1:{7000 + number}" for number in range(100)]
+    await server.register(*urls)
+    watcher = client.watch()
+    await asyncio.sleep(6)
+    watcher.snapshots.clear()
+    lose_multicast(client, server)
+    await asyncio.sleep(40)
+    assert watcher.snapshots == []
+    assert all(packet.data[2] == 0 for packet in client.sent), (
+        "responders delay their answer to a split query"
+    )
+
+
+async def test_a_server_that_has_reopened_its_sockets_stays_listed_without_multicast(lan, virtual_clock):
+    await lan.host("10.0.0.1/24").services()  # this process receives the unicast packets for port 5353
+    server, client = lan.host("10.0.0.1/24", interface="all"), lan.host(CLIENT)
+    await server.register(ONE)
+    watcher = client.watch()
+    await asyncio.sleep(1)
+    lose_multicast(client, server)
+    server.interfaces["eth1"] = ["10.1.0.1/24"]
+    await asyncio.sleep(40)
+    assert watcher.snapshots == [[ONE]]
+
+
+async def test_a_server_whose_query_port_is_taken_still_reopens_its_sockets(lan, virtual_clock):
+    server = lan.host("10.0.0.1/24", interface="all")
+    await server.register(ONE)
+    server.taken_ports = {each.address[1] for each in server.sockets} - {MDNS_PORT}
+    server.interfaces["eth1"] = ["10.1.0.1/24"]
+    await asyncio.sleep(6)
+    assert server.registry.problem == ""
+    assert "10.1.0.1" in {each.address[0] for each in server.sockets}
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+async def test_a_server_without_a_query_port_is_reached_on_port_5353(
+    lan, virtual_clock, monkeypatch, is_alone
+):
+    monkeypatch.setattr("rpcfw.registry.zeroconf.announcer.txt_of", lambda entry, *_: txt_of(entry, ""))
+    if not is_alone:
+        await lan.host("10.0.0.1/24").services()  # only multicast queries reach the server
+    server, client = lan.host("10.0.0.1/24"), lan.host(CLIENT)
+    await server.register(ONE)
+    watcher = client.watch()
+    await asyncio.sleep(1)
+    lose_multicast(client, *([server] if is_alone else []))
+    await asyncio.sleep(40)
+    assert watcher.snapshots == [[ONE]]
+
+
+async def test_a_server_keeps_its_address_if_only_that_network_loses_multicast(lan, virtual_clock):
+    server, client = lan.host("10.0.0.1/24", interface="all"), lan.host(CLIENT, interface="all")
+    server.interfaces["eth1"], client.interfaces["eth1"] = ["10.1.0.1/24"], ["10.1.0.9/24"]
+    with server.running():
+        for url in (ONE, "tcp://10.1.0.1:7000"):
+            entry = Registration(ORDERS, Endpoint.parse(url), instance="a")
+            await lan.cleanup.enter_async_context(server.registry.register(entry))
+    watcher = client.watch()
+    await asyncio.sleep(1)
+    client.drops = lambda packet: packet.is_multicast and packet.source[0] == "10.0.0.1"
+    await asyncio.sleep(40)
+    assert watcher.snapshots == [[ONE]]
+    client.sent.clear()
+    client.drops = lambda packet: packet.source[0] == "10.0.0.1"
+    await asyncio.sleep(40)
+    assert watcher.snapshots == [[ONE], ["tcp://10.1.0.1:7000"]]
+    assert len(client.sent) < 50
+
+
+async def test_a_lost_update_arrives_and_a_lost_goodbye_expires_on_time(lan, virtual_clock):
+    server, client = lan.host("10.0.0.1/24"), lan.host(CLIENT)
+    await server.register(ONE)
+    withdrawn = await server.register(TWO)
+    watcher = client.watch()
+    await asyncio.sleep(1)
+    lose_multicast(client, server)
+    await withdrawn.aclose()
+    await server.register(f"{ONE}?weight=5")
+    await asyncio.sleep(40)
+    assert watcher.snapshots == [[ONE, TWO], [f"{ONE}?weight=5", TWO], [f"{ONE}?weight=5"]]
+    assert watcher.times[-1] == pytest.approx(15, abs=0.2)
+
+
+async def test_a_silent_server_is_queried_four_times_before_it_expires(lan, virtual_clock):
+    client = lan.host(CLIENT)
+    watcher = client.watch()
+    await asyncio.sleep(5)
+    client.sent.clear()
+    client.receive(announcement(ONE, ttl_s=100))
+    await asyncio.sleep(130)
+    queries = [packet for packet in client.sent if packet.kind == "one-shot query"]
+    for is_multicast in (True, False):
+        times = [packet.at - 5 for packet in queries if packet.is_multicast == is_multicast]
+        assert times == pytest.approx([81, 86, 91, 96], abs=1)
+    assert watcher.times == about([1, 5, 105])
+
+
+async def test_a_server_is_not_queried_while_its_announcements_arrive(lan, virtual_clock):
+    await lan.host("10.0.0.1/24").register(ONE)
+    client = lan.host(CLIENT)
+    client.watch()
+    await asyncio.sleep(60)
+    assert client.times_of("one-shot query", since=1) == []
+
+
 # ---------------------------------------------------------------------------------------------- the packet filter
 
 

@@ -13,7 +13,7 @@ from rpcfw.registry import Registration
 from rpcfw.registry.zeroconf import ZeroconfRegistry
 from rpcfw.registry.zeroconf.network import announcements_in
 from rpcfw.registry.zeroconf.query import OneShotQuerier
-from rpcfw.registry.zeroconf.records import TYPE, Announcement, Parts, registration_of, txt_of
+from rpcfw.registry.zeroconf.records import TYPE, Announcement, Parts, query_ports_in, registration_of, txt_of
 
 A, PTR, TXT, AAAA, SRV, IN = 1, 12, 16, 28, 33, 1
 NAME, HOST = f"one.{TYPE}", "one.local."
@@ -63,6 +63,12 @@ def test_a_txt_record_carries_all_fields_and_ignores_unknown_ones() -> None:
     txt = txt_of(entry, "test") + b"\x06weight" + b"\x05new=1" * 2
     assert registration_of(txt, IPV4, 7000, "test") == entry
     assert registration_of(txt, IPV4, 7000, "") is None
+
+
+@pytest.mark.parametrize("port", ["", "0", "65536", "-1", "²", "http"])
+def test_an_invalid_query_port_is_ignored(port: str) -> None:
+    string = f"queryport={port}".encode()
+    assert query_ports_in(bytes([len(string)]) + string) == {5353}
 
 
 def test_a_registration_with_too_many_bytes_of_labels_is_rejected() -> None:

@@ -20,7 +20,7 @@ from rpcfw._core.interface.kinds import KINDS
 from rpcfw._core.interface.schema_file import FORMAT, SchemaFileError, document_of, read_schemas
 from rpcfw.naming.replicated.machine import RegistryMachine
 from rpcfw.registry import Registration
-from rpcfw.registry.zeroconf.records import registration_of, txt_of
+from rpcfw.registry.zeroconf.records import query_ports_in, registration_of, txt_of
 from rpcfw.testing import History, check_kv
 from rpcfw.testing._checkers.history import HistoryError
 from tests.stored.shop import Orders
@@ -152,6 +152,14 @@ def test_the_multicast_announcement_format_is_unchanged() -> None:
         registration_of(
             txt.replace(b"txtvers=1", b"txtvers=2"), ipaddress.ip_address("10.0.0.1"), 7000, "lab"
         )
+
+
+def test_the_query_port_is_an_optional_entry_of_a_multicast_announcement() -> None:
+    without = (FORMAT_0 / "registration.txt").read_bytes()
+    txt = without + b"\x0fqueryport=40000"
+    assert txt_of(SERVER, "lab", 40000) == txt
+    assert registration_of(txt, ipaddress.ip_address("10.0.0.1"), 7000, "lab") == SERVER
+    assert (query_ports_in(without), query_ports_in(txt)) == ({5353}, {5353, 40000})
 
 
 def test_a_schema_file_without_services_is_rejected():

@@ -1,6 +1,9 @@
 """The `LeaseStore` for multicast DNS, which announces registrations periodically and withdraws them.
 
-It verifies that multicast works by checking that this process receives its own announcements.
+RFC 6762 forbids periodic announcements (section 8.3). They remain because not every client refreshes its records, and
+because one announcement renews a registration for all clients, whereas each client would send its own query.
+
+This module verifies that multicast works by checking that this process receives its own announcements.
 """
 
 from __future__ import annotations
@@ -72,8 +75,8 @@ class Announcer:
 
     async def put(self, registration: Registration) -> None:
         """Announce a registration. See `LeaseStore.put`."""
-        info = await self._info(registration)
         await self._network.open()
+        info = await self._info(registration)
         self._infos[registration.key] = info
         await self._announce(info)
 
@@ -111,7 +114,7 @@ class Announcer:
             TYPE,
             f"{label}.{TYPE}",
             registration.endpoint.port,
-            properties=txt_of(registration, self._group),
+            properties=txt_of(registration, self._group, self._network.query_port),
             server=f"{label}.local.",
             host_ttl=self._ttl_s,
             other_ttl=self._ttl_s,

@@ -1,7 +1,11 @@
-"""A cache of registrations received from the network. Entries expire unless they are announced again.
+"""A cache of registrations received from the network. Entries expire unless they are received again.
 
 The caller passes in the packet contents and the time. Announcements are untrusted (RFC 6762, section 21), so all sizes
 are limited. When a limit is reached, existing registrations are kept and new ones are ignored.
+
+If announcements are missing, an entry is due for a query at 80, 85, 90 and 95 % of its TTL (RFC 6762, section 5.2).
+python-zeroconf's `ServiceBrowser` cannot do this for us: it only refreshes PTR records, whose TTL it raises to 1,125
+seconds, and it only asks by multicast.
 
 A delayed answer can list a server that has just left until its `ttl_s` expires. It can also undo a change to a
 registration until the next renewal.
@@ -14,13 +18,22 @@ If the announcements come from none of the addresses, as behind proxies, each ad
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.registration import WILDCARD_LABEL, Registration
 from rpcfw.registry.zeroconf.addresses import is_local
-from rpcfw.registry.zeroconf.records import Address, Announcement, Parts, registration_of
+from rpcfw.registry.zeroconf.records import (
+    Address,
+    Announcement,
+    Destination,
+    Parts,
+    query_ports_in,
+    registration_of,
+)
 
 log = get_logger("rpcfw.registry")
 
@@ -32,6 +45,10 @@ MAX_ADDRESSES = 8
 LONGEST_TTL_S = 120.0
 SHORTEST_TTL_S = 1.0
 _MAX_WARNINGS = 100
+# These three are fractions of the TTL.
+_FIRST_QUERY = 0.8
+_QUERY_JITTER = 0.02
+_QUERY_INTERVAL = 0.05
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -42,6 +59,10 @@ class _Entry:
     sequence: int
     """The order of arrival, which decides between duplicates with the same start time."""
     ttl_s: float
+    first_query: float
+    """The fraction of the TTL after which to ask for the registration."""
+    query_at: float = 0.0
+    last_sender: Address | None = None
     source: Address | None = None
     """The registration's address, if the server has sent from it within the TTL. Such an address is reachable."""
     source_until: float = 0.0
@@ -52,12 +73,16 @@ class _Entry:
         """Record an announcement from `source`, and return whether the entry's `source` has changed."""
         self.ttl_s = ttl_s
         self.until = now + ttl_s
+        self.last_sender = source
         before = self.source
         if str(source) == self.registration.endpoint.host:
             self.source = source
             self.source_until = self.until
         elif now >= self.source_until:
             self.source = None
+        # Announcements on another network do not postpone the query that keeps this address in use.
+        if self.source in (None, source):
+            self.query_at = now + self.first_query * ttl_s
         return self.source != before
 
 
@@ -79,6 +104,8 @@ class RegistrationCache:
         self._warned: set[str] = set()
         self._sequence = 0
         self._frozen_until = 0.0
+        # All clients have received the same announcement, so they would otherwise ask at the same time.
+        self._first_query = _FIRST_QUERY + new_rng().uniform(0, _QUERY_JITTER)
 
     # Queries
 
@@ -154,7 +181,8 @@ class RegistrationCache:
         if known is None and not self._has_room(service):
             return changed
         self._sequence += 1
-        entry = self._entries[label] = _Entry(merged, registration, now + ttl_s, self._sequence, ttl_s)
+        entry = _Entry(merged, registration, now + ttl_s, self._sequence, ttl_s, self._first_query)
+        self._entries[label] = entry
         endpoint = registration.endpoint
         entry.is_local_wildcard = WILDCARD_LABEL in endpoint.labels and is_local(endpoint.host)
         entry.refresh(announcement.source, ttl_s, now)
@@ -228,6 +256,23 @@ class RegistrationCache:
         if not self._entries:
             return None
         return max(min(entry.until for entry in self._entries.values()), self._frozen_until)
+
+    def next_query(self) -> float | None:
+        """Return the time at which the next registration is due for a query, or `None` if the cache is empty."""
+        return min((entry.query_at for entry in self._entries.values()), default=None)
+
+    def take_queries(self, now: float) -> dict[Destination, list[str]]:
+        """Return the DNS labels to ask for now at each destination, and schedule their next queries."""
+        queries = collections.defaultdict[Destination, list[str]](list)
+        for label, entry in self._entries.items():
+            if entry.query_at > now:
+                continue
+            entry.query_at = now + _QUERY_INTERVAL * entry.ttl_s
+            queries[None].append(label)
+            if host := entry.source or entry.last_sender:
+                for port in query_ports_in(entry.parts.txt or b""):
+                    queries[host, port].append(label)
+        return queries
 
 
 def _address_order(address: Address) -> tuple[int, int]:

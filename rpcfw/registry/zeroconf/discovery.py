@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import math
 import random
 from collections.abc import Callable, Iterable
 
@@ -151,16 +152,18 @@ class Discovery:
         self._network.query_directly(self._cache.left_s(asyncio.get_running_loop().time()))
 
     async def _expire_until(self, until: float) -> None:
-        """Remove expired registrations from the cache until the event loop's clock reaches `until`."""
+        """Ask for registrations that expire soon, and remove expired ones, until the loop's clock reaches `until`."""
         loop = asyncio.get_running_loop()
         while (now := loop.time()) < until:
-            expiry = self._cache.next_expiry()
-            if expiry is None or expiry > until:
+            due_at = min(self._cache.next_expiry() or math.inf, self._cache.next_query() or math.inf)
+            if due_at > until:
                 self.cache_updated.clear()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
                         await self.cache_updated.wait()  # a new registration may expire earlier
                         await asyncio.sleep(_SHORTEST_WAIT_S)  # scan the cache once for a burst of packets
                 continue
-            await asyncio.sleep(max(expiry - now, _SHORTEST_WAIT_S))
+            await asyncio.sleep(max(due_at - now, _SHORTEST_WAIT_S))
             self._publish(self._cache.expire(loop.time()))
+            if queries := self._cache.take_queries(loop.time()):
+                self._network.refresh(queries)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from zeroconf import (  # type: ignore[attr-defined]  # as above
@@ -33,7 +33,15 @@ from rpcfw._core.runtime.shielding import shielded
 from rpcfw.registry.remote import StoreUnavailable
 from rpcfw.registry.zeroconf.addresses import ALL, LocalAddress, local_addresses, sources_among
 from rpcfw.registry.zeroconf.query import OneShotQuerier
-from rpcfw.registry.zeroconf.records import MARK, RESPONSE_FLAG, TYPE, Address, Announcement, label_in
+from rpcfw.registry.zeroconf.records import (
+    MARK,
+    RESPONSE_FLAG,
+    TYPE,
+    Address,
+    Announcement,
+    Destination,
+    label_in,
+)
 
 MAX_PACKET_BYTES = 2048
 """Maximum size of an accepted packet. Outgoing packets are at most 1,460 bytes, even with several registrations."""
@@ -79,6 +87,11 @@ class MulticastNetwork:
         """The error message to use if this process does not receive its own packets."""
         return f"multicast DNS on {self.interface} is not working: this process did not receive its own packets; {_FIX}"
 
+    @property
+    def query_port(self) -> int:
+        """The UDP port on which only this process receives queries, or 0 if the sockets have never been open."""
+        return self._querier.port
+
     def current_addresses(self) -> tuple[LocalAddress, ...]:
         """Return the selected addresses of this host, or the previous ones if the system cannot list them now."""
         try:
@@ -116,7 +129,7 @@ class MulticastNetwork:
         if not senders:
             raise StoreUnavailable(f"{problem}; {_FIX}")
         try:
-            await self._querier.open(sender.transport.get_extra_info("socket") for sender in senders)
+            await self._querier.open((sender.transport for sender in senders), self._addresses)
         except OSError as error:
             raise StoreUnavailable(
                 f"multicast DNS on {self.interface} failed to start: {error}; {_FIX}"
@@ -187,6 +200,10 @@ class MulticastNetwork:
         """
         if self._responders:
             self._querier.query(known)
+
+    def refresh(self, queries: Mapping[Destination, Sequence[str]]) -> None:
+        """Ask each destination for the registrations with the given DNS labels."""
+        self._querier.refresh(queries)
 
     def query(self) -> None:
         """Send a standard multicast DNS query. Servers answer it by multicast, at most once a second."""

@@ -19,6 +19,7 @@ from urllib.parse import quote, unquote
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
 from rpcfw.registry.registration import MAX_LABELS, Registration, public
 
+PORT = 5353
 TYPE = "_rpcfw._tcp.local."
 MARK = b"\x06_rpcfw"
 """The DNS encoding of the service type's label, which appears in every relevant packet."""
@@ -29,9 +30,13 @@ MAX_TXT_BYTES = 1300
 _MAX_STRING_BYTES = 255
 _LABEL_PREFIX = "l."
 """The prefix that distinguishes an endpoint's labels from the fields in a TXT record."""
-_FIELDS = frozenset({"txtvers", "group", "service", "version", "instance", "started", "scheme", "weight"})
+_FIELDS = frozenset(
+    {"txtvers", "group", "service", "version", "instance", "started", "scheme", "weight", "queryport"}
+)
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+Destination = tuple[Address, int] | None
+"""The host and the port to send a query to, or `None` for multicast."""
 
 
 def label_of(owner: str, key: str) -> str:
@@ -39,8 +44,11 @@ def label_of(owner: str, key: str) -> str:
     return hashlib.blake2s(f"{owner} {key}".encode(), digest_size=8).hexdigest()
 
 
-def txt_of(registration: Registration, group: str) -> bytes:
-    """Encode a registration as a TXT record, or raise `ValueError` if it is too large."""
+def txt_of(registration: Registration, group: str, query_port: int = 0) -> bytes:
+    """Encode a registration as a TXT record, or raise `ValueError` if it is too large.
+
+    `query_port` is the UDP port on which only this process receives queries. It is omitted if there is no room for it.
+    """
     endpoint = public(registration.endpoint)
     fields = {
         "txtvers": "1",
@@ -67,7 +75,19 @@ def txt_of(registration: Registration, group: str) -> bytes:
             f"the TXT record for {registration.key} is {len(data):,} bytes, "
             f"which exceeds the limit of {MAX_TXT_BYTES:,} bytes; use fewer or shorter labels"
         )
+    optional = f"queryport={query_port}".encode()
+    if query_port and len(data) + len(optional) < MAX_TXT_BYTES:
+        data += bytes([len(optional)]) + optional
     return bytes(data)
+
+
+def query_ports_in(txt: bytes) -> set[int]:
+    """Return the UDP ports on which the sender of a valid TXT record may receive unicast queries."""
+    fields, _ = _parse_txt(txt)
+    own = fields.get("queryport", "")
+    if own.isdecimal() and 0 < int(own) < 65536:
+        return {PORT, int(own)}
+    return {PORT}
 
 
 def registration_of(txt: bytes, address: Address, port: int, group: str) -> Registration | None:
