@@ -26,6 +26,11 @@ LOCAL_URL = "mem://local"
 """The address at which a transaction calls the steps that its own server provides."""
 ALPN = "alpn"
 """The label that lists the protocols to negotiate in a TLS handshake, separated by commas."""
+WILDCARD_LABEL = "wildcard"
+"""Marks an address that was derived from a wildcard listener, and therefore belongs to the server's own host.
+
+Its value is the IP address that identifies this host in consistent hashing, or `1` if the server has not named one.
+"""
 
 
 class _DefaultUrl(str):
@@ -205,6 +210,18 @@ def is_loopback(host: str) -> bool:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
+
+
+def hashed_address(endpoint: Endpoint) -> str:
+    """Return the address that consistent hashing uses. It is the same for all addresses of a wildcard listener."""
+    host = endpoint.labels.get(WILDCARD_LABEL)
+    if host is None or host == endpoint.host:
+        return endpoint.address
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return endpoint.address
+    return dataclasses.replace(endpoint, host=host).address
 
 
 def plain_url(text: str) -> str:

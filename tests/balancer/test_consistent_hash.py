@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.balancer import ConsistentHash, IpHash, Node, by_argument
 from tests.balancer.nodes import PLAIN, FakeNode, fleet, keyed, many, plain, while_serving
 
@@ -38,6 +39,38 @@ def test_a_node_that_joins_takes_its_share_of_keys_and_no_other_moves(count: int
     )
     assert set(moved) == {joined}
     assert 0.5 / (count + 1) <= len(moved) / len(KEYS) <= 1.5 / (count + 1)
+
+
+def at(*urls: str) -> list[FakeNode]:
+    nodes = many(len(urls))
+    for node, url in zip(nodes, urls, strict=True):
+        node.endpoint = Endpoint.parse(url)
+    return nodes
+
+
+def positions(balancer: ConsistentHash, nodes: list[FakeNode]) -> list[int]:
+    return [nodes.index(balancer.pick(nodes, call)) for call in KEYS[:100]]
+
+
+@pytest.mark.parametrize(
+    ("listed", "hashed"),
+    [
+        ("tcp://172.17.0.1:7000?wildcard=10.0.0.1", "tcp://10.0.0.1:7000"),
+        ("tls://[fd00::1]:7001?wildcard=fd01::1", "tls://[fd01::1]:7001"),
+        ("tcp://172.17.0.1:7000?wildcard=1", "tcp://172.17.0.1:7000"),
+        ("tcp://172.17.0.1:7000?wildcard=*.example.com", "tcp://172.17.0.1:7000"),
+    ],
+)
+def test_a_wildcard_listener_is_hashed_by_the_address_in_its_label(listed: str, hashed: str) -> None:
+    other = "tcp://10.0.0.2:7000"
+    assert positions(new(), at(listed, other)) == positions(new(), at(hashed, other))
+
+
+def test_a_running_balancer_follows_a_changed_wildcard_label() -> None:
+    balancer, nodes = new(), at("tcp://172.17.0.1:7000?wildcard=10.0.0.1", "tcp://10.0.0.2:7000")
+    before = positions(balancer, nodes)
+    nodes[0].endpoint = Endpoint.parse("tcp://172.17.0.1:7000?wildcard=10.0.0.3")
+    assert positions(balancer, [*nodes]) == positions(new(), nodes) != before
 
 
 def test_removing_a_node_moves_only_its_keys() -> None:

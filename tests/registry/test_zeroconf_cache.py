@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint, hashed_address
 from rpcfw.registry import Registration
 from rpcfw.registry.zeroconf.cache import MAX_IN_ALL, MAX_INCOMPLETE, MAX_OF_A_SERVICE, RegistrationCache
 from rpcfw.registry.zeroconf.network import credible
@@ -264,6 +264,45 @@ def test_servers_that_share_a_bridge_address_stay_apart(cache: RegistrationCache
     for host in ("192.168.0.1", "192.168.0.2"):
         announce(cache, ["tcp://172.17.0.1:7000", f"tcp://{host}:7000"], host, instance=host)
     assert listed(cache) == ["tcp://192.168.0.1:7000", "tcp://192.168.0.2:7000"]
+
+
+def announce_wildcard(
+    cache: RegistrationCache, hosts: str, source: str, instance: str, port: int = 7000
+) -> None:
+    urls = [f"tcp://{host}:{port}?wildcard={hosts.split(maxsplit=1)[0]}" for host in hosts.split()]
+    announce(cache, urls, source, instance=instance)
+
+
+def hashed(cache: RegistrationCache) -> list[str]:
+    return sorted(hashed_address(entry.endpoint) for entry in cache.of("shop.Orders"))
+
+
+@pytest.mark.parametrize("source", ["192.168.0.1", "172.17.0.1", "10.8.0.1"])
+def test_a_wildcard_listener_is_hashed_alike_on_all_of_its_networks(cache, source):
+    for port in (7000, 7001):
+        announce_wildcard(cache, "192.168.0.1 172.17.0.1 10.8.0.1", source, str(port), port)
+    assert hashed(cache) == ["tcp://192.168.0.1:7000", "tcp://192.168.0.1:7001"]
+
+
+@pytest.mark.parametrize("source", ["192.168.0.1", "10.0.2.15", "172.17.0.1"])
+def test_hosts_with_the_same_first_address_are_hashed_by_one_that_differs(cache, source):
+    announce_wildcard(cache, "10.0.2.15 192.168.0.1 172.17.0.1", source, "a")
+    announce_wildcard(cache, "10.0.2.15 192.168.0.2 172.17.0.1", "192.168.0.2", "b")
+    announce_wildcard(cache, "10.0.2.15 192.168.0.2 172.17.0.1", "192.168.0.2", "c", port=7001)
+    assert hashed(cache) == ["tcp://10.0.2.15:7001", "tcp://192.168.0.1:7000", "tcp://192.168.0.2:7000"]
+
+
+@pytest.mark.parametrize("source", ["192.168.0.1", "172.17.0.1"])
+def test_a_crashed_predecessor_does_not_change_how_a_server_is_hashed(cache, source):
+    announce_wildcard(cache, "192.168.0.1 172.17.0.1", source, "crashed")
+    announce_wildcard(cache, "192.168.0.1 172.17.0.1 10.8.0.1", source, "restarted")
+    assert hashed(cache) == ["tcp://192.168.0.1:7000"]
+
+
+def test_a_server_stays_one_node_while_its_first_address_changes(cache: RegistrationCache) -> None:
+    announce_wildcard(cache, "192.168.0.1", "192.168.0.1", "a")
+    announce_wildcard(cache, "10.0.0.1", "192.168.0.1", "a")
+    assert [entry.endpoint.host for entry in cache.of("shop.Orders")] == ["192.168.0.1"]
 
 
 @pytest.mark.parametrize(

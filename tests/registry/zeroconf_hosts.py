@@ -14,6 +14,7 @@ import sys
 from collections.abc import AsyncIterator
 
 import rpcfw
+from rpcfw.balancer import IpHash
 from rpcfw.registry import Registry, open_registry, zeroconf
 
 ALL = "zeroconf://all"
@@ -162,12 +163,42 @@ async def wildcards_cover_the_addresses_of_the_registry(here: Host, there: Host,
         async with rpcfw.serve(Sensor(), listen=listen) as server, rpcfw.register(server, url) as entered:
             await entered.registered.wait()
             assert [entry.endpoint.host for entry in entered.registrations] == hosts, (listen, url)
+            identities = {entry.endpoint.labels["wildcard"] for entry in entered.registrations}
+            assert identities == {"127.0.0.1" if url == "zeroconf://" else "10.1.0.2"}
     # A new client on the server's own host also finds one node, from the answers to its first query alone.
     async with (
         rpcfw.serve(Sensor(), listen="tcp://[::]:0") as server,
         rpcfw.register(server, f"{ALL}?ttl_s=120"),
     ):
         await until_listed(registry, "10.1.0.2")
+
+
+@rpcfw.service("plant.Sensor")
+class LocalSensor:
+    async def read(self) -> int:
+        return 2
+
+
+async def both_hosts_hash_a_server_alike(here: Host, there: Host, registry: Registry) -> None:
+    here.link(there, "eth0")
+    for host, number in ((there, 1), (here, 2)):
+        host.ip(f"address add 192.168.1.{number}/24 dev eth0")
+        host.ip("link add docker0 up type bridge", "address add 172.17.0.1/16 dev docker0")
+
+    async def choices(url: str) -> list[int]:
+        async with rpcfw.connect(*url.split(), balancer=IpHash()) as client:
+            await client.ready(Sensor, nodes=2, timeout_s=TIMEOUT_S)
+            callers = [{"x-forwarded-for": f"198.51.100.{number}"} for number in range(50)]
+            return [await rpcfw.with_options(client.stub(Sensor), metadata=each).read() for each in callers]
+
+    async with (
+        there.serve(f"--listen tcp://0.0.0.0:7000 -r {ALL}?ttl_s=2"),
+        rpcfw.serve(LocalSensor(), listen="tcp://0.0.0.0:7000") as server,
+        rpcfw.register(server, f"{ALL}?ttl_s=2"),
+    ):
+        await until_listed(registry, "172.17.0.1", "192.168.1.1")
+        # A client on a third host lists both servers at the addresses on eth0.
+        assert await choices(ALL) == await choices("tcp://192.168.1.1:7000 tcp://192.168.1.2:7000")
 
 
 SCENARIOS = {
@@ -179,6 +210,7 @@ SCENARIOS = {
         advertised_address_on_a_late_interface,
         loopback_listeners_are_not_announced,
         wildcards_cover_the_addresses_of_the_registry,
+        both_hosts_hash_a_server_alike,
     )
 }
 

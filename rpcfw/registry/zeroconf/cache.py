@@ -20,11 +20,14 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import ipaddress
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from types import MappingProxyType
 
+from rpcfw._core.endpoint import WILDCARD_LABEL, hashed_address
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
-from rpcfw.registry.registration import WILDCARD_LABEL, Registration
+from rpcfw.registry.registration import Registration
 from rpcfw.registry.zeroconf.addresses import is_local
 from rpcfw.registry.zeroconf.records import (
     Address,
@@ -115,12 +118,16 @@ class RegistrationCache:
         If there are duplicates, only the registration of the most recently started server is included. A server with
         several addresses is listed at the lowest one that it sends from.
         """
+        servers: dict[Hashable, list[_Entry]] = {}
+        for label in self._labels.get(service, ()):
+            entry = self._entries[label]
+            servers.setdefault(_server_key(entry.registration), []).append(entry)
         chosen: dict[str, _Entry] = {}
-        for entry in _one_per_server(self._entries[label] for label in self._labels.get(service, ())):
+        for entry in _one_per_server(servers.values()):
             other = chosen.get(entry.registration.key)
             if other is None or _recency(other) < _recency(entry):
                 chosen[entry.registration.key] = entry
-        return frozenset(entry.registration for entry in chosen.values())
+        return frozenset(_hashed_apart([entry.registration for entry in chosen.values()], servers))
 
     def services(self) -> frozenset[str]:
         """Return the names of all services that have registrations."""
@@ -279,15 +286,12 @@ def _address_order(address: Address) -> tuple[int, int]:
     return address.version, int(address)
 
 
-def _one_per_server(entries: Iterable[_Entry]) -> Iterator[_Entry]:
-    """Yield the entries, reducing those that only differ in their host to the lowest address that is a source.
+def _one_per_server(servers: Iterable[list[_Entry]]) -> Iterator[_Entry]:
+    """Yield the entry of each server that has the lowest address that is a source.
 
     If a server sends from none of its addresses, as behind proxies, any of them may be the reachable one. All are kept.
     """
-    servers: dict[Hashable, list[_Entry]] = {}
-    for entry in entries:
-        servers.setdefault(_server_key(entry.registration), []).append(entry)
-    for alternatives in servers.values():
+    for alternatives in servers:
         sources = [entry.source for entry in alternatives if entry.source is not None]
         if sources:
             lowest = min(sources, key=_address_order)
@@ -297,12 +301,48 @@ def _one_per_server(entries: Iterable[_Entry]) -> Iterator[_Entry]:
             yield from (entry for entry in alternatives if not entry.is_local_wildcard)
 
 
+def _hashed_apart(
+    listed: list[Registration], servers: Mapping[Hashable, list[_Entry]]
+) -> Iterator[Registration]:
+    """Yield the registrations, and relabel the servers that consistent hashing could not distinguish.
+
+    Hosts can have the same first address, as virtual machines behind NAT do. Each is then hashed by the lowest of its
+    announced addresses that the others do not have, so all clients still agree.
+    """
+    by_address: dict[str, list[Registration]] = {}
+    for registration in listed:
+        by_address.setdefault(hashed_address(registration.endpoint), []).append(registration)
+    for duplicates in by_address.values():
+        if len({each.instance for each in duplicates}) == 1:
+            yield from duplicates
+            continue
+        hosts = {
+            key: {entry.registration.endpoint.host for entry in servers[key]}
+            for key in map(_server_key, duplicates)
+        }
+        owners = collections.Counter(host for each in hosts.values() for host in each)
+        for registration in duplicates:
+            own = [
+                ipaddress.ip_address(host) for host in hosts[_server_key(registration)] if owners[host] == 1
+            ]
+            yield _hashed_by(registration, min(own, key=_address_order)) if own else registration
+
+
+def _hashed_by(registration: Registration, host: Address) -> Registration:
+    labels = MappingProxyType({**registration.endpoint.labels, WILDCARD_LABEL: str(host)})
+    return dataclasses.replace(
+        registration, endpoint=dataclasses.replace(registration.endpoint, labels=labels)
+    )
+
+
 def _server_key(registration: Registration) -> Hashable:
     """Return a value that is equal for the registrations of one server that only differ in their host."""
     if not registration.instance:
         return registration
     endpoint = registration.endpoint
-    options = endpoint.scheme, endpoint.port, endpoint.weight, frozenset(endpoint.labels.items())
+    # If the host's first address changes, the server updates this label in one registration after another.
+    labels = frozenset(label for label in endpoint.labels.items() if label[0] != WILDCARD_LABEL)
+    options = endpoint.scheme, endpoint.port, endpoint.weight, labels
     return registration.instance, registration.started_at, registration.version, options
 
 
