@@ -1,7 +1,11 @@
-"""A cache of registrations received from the network. Entries expire unless they are announced again.
+"""A cache of registrations received from the network. Entries expire unless they are received again.
 
 The caller passes in the packet contents and the time. Announcements are untrusted (RFC 6762, section 21), so all sizes
 are limited. When a limit is reached, existing registrations are kept and new ones are ignored.
+
+If announcements are missing, an entry is due for a query at 80, 85, 90 and 95 % of its TTL (RFC 6762, section 5.2).
+python-zeroconf's `ServiceBrowser` cannot do this for us: it only refreshes PTR records, whose TTL it raises to 1,125
+seconds, and it only asks by multicast.
 
 A delayed answer can list a server that has just left until its `ttl_s` expires. It can also undo a change to a
 registration until the next renewal.
@@ -14,13 +18,25 @@ If the announcements come from none of the addresses, as behind proxies, each ad
 
 from __future__ import annotations
 
+import collections
 import dataclasses
+import ipaddress
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from types import MappingProxyType
 
+from rpcfw._core.endpoint import WILDCARD_LABEL, hashed_address
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
-from rpcfw.registry.registration import WILDCARD_LABEL, Registration
+from rpcfw.registry.registration import Registration
 from rpcfw.registry.zeroconf.addresses import is_local
-from rpcfw.registry.zeroconf.records import Address, Announcement, Parts, registration_of
+from rpcfw.registry.zeroconf.records import (
+    Address,
+    Announcement,
+    Destination,
+    Parts,
+    query_ports_in,
+    registration_of,
+)
 
 log = get_logger("rpcfw.registry")
 
@@ -32,6 +48,10 @@ MAX_ADDRESSES = 8
 LONGEST_TTL_S = 120.0
 SHORTEST_TTL_S = 1.0
 _MAX_WARNINGS = 100
+# These three are fractions of the TTL.
+_FIRST_QUERY = 0.8
+_QUERY_JITTER = 0.02
+_QUERY_INTERVAL = 0.05
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -42,6 +62,10 @@ class _Entry:
     sequence: int
     """The order of arrival, which decides between duplicates with the same start time."""
     ttl_s: float
+    first_query: float
+    """The fraction of the TTL after which to ask for the registration."""
+    query_at: float = 0.0
+    last_sender: Address | None = None
     source: Address | None = None
     """The registration's address, if the server has sent from it within the TTL. Such an address is reachable."""
     source_until: float = 0.0
@@ -52,12 +76,16 @@ class _Entry:
         """Record an announcement from `source`, and return whether the entry's `source` has changed."""
         self.ttl_s = ttl_s
         self.until = now + ttl_s
+        self.last_sender = source
         before = self.source
         if str(source) == self.registration.endpoint.host:
             self.source = source
             self.source_until = self.until
         elif now >= self.source_until:
             self.source = None
+        # Announcements on another network do not postpone the query that keeps this address in use.
+        if self.source in (None, source):
+            self.query_at = now + self.first_query * ttl_s
         return self.source != before
 
 
@@ -79,6 +107,8 @@ class RegistrationCache:
         self._warned: set[str] = set()
         self._sequence = 0
         self._frozen_until = 0.0
+        # All clients have received the same announcement, so they would otherwise ask at the same time.
+        self._first_query = _FIRST_QUERY + new_rng().uniform(0, _QUERY_JITTER)
 
     # Queries
 
@@ -88,12 +118,16 @@ class RegistrationCache:
         If there are duplicates, only the registration of the most recently started server is included. A server with
         several addresses is listed at the lowest one that it sends from.
         """
+        servers: dict[Hashable, list[_Entry]] = {}
+        for label in self._labels.get(service, ()):
+            entry = self._entries[label]
+            servers.setdefault(_server_key(entry.registration), []).append(entry)
         chosen: dict[str, _Entry] = {}
-        for entry in _one_per_server(self._entries[label] for label in self._labels.get(service, ())):
+        for entry in _one_per_server(servers.values()):
             other = chosen.get(entry.registration.key)
             if other is None or _recency(other) < _recency(entry):
                 chosen[entry.registration.key] = entry
-        return frozenset(entry.registration for entry in chosen.values())
+        return frozenset(_hashed_apart([entry.registration for entry in chosen.values()], servers))
 
     def services(self) -> frozenset[str]:
         """Return the names of all services that have registrations."""
@@ -154,7 +188,8 @@ class RegistrationCache:
         if known is None and not self._has_room(service):
             return changed
         self._sequence += 1
-        entry = self._entries[label] = _Entry(merged, registration, now + ttl_s, self._sequence, ttl_s)
+        entry = _Entry(merged, registration, now + ttl_s, self._sequence, ttl_s, self._first_query)
+        self._entries[label] = entry
         endpoint = registration.endpoint
         entry.is_local_wildcard = WILDCARD_LABEL in endpoint.labels and is_local(endpoint.host)
         entry.refresh(announcement.source, ttl_s, now)
@@ -229,20 +264,34 @@ class RegistrationCache:
             return None
         return max(min(entry.until for entry in self._entries.values()), self._frozen_until)
 
+    def next_query(self) -> float | None:
+        """Return the time at which the next registration is due for a query, or `None` if the cache is empty."""
+        return min((entry.query_at for entry in self._entries.values()), default=None)
+
+    def take_queries(self, now: float) -> dict[Destination, list[str]]:
+        """Return the DNS labels to ask for now at each destination, and schedule their next queries."""
+        queries = collections.defaultdict[Destination, list[str]](list)
+        for label, entry in self._entries.items():
+            if entry.query_at > now:
+                continue
+            entry.query_at = now + _QUERY_INTERVAL * entry.ttl_s
+            queries[None].append(label)
+            if host := entry.source or entry.last_sender:
+                for port in query_ports_in(entry.parts.txt or b""):
+                    queries[host, port].append(label)
+        return queries
+
 
 def _address_order(address: Address) -> tuple[int, int]:
     return address.version, int(address)
 
 
-def _one_per_server(entries: Iterable[_Entry]) -> Iterator[_Entry]:
-    """Yield the entries, reducing those that only differ in their host to the lowest address that is a source.
+def _one_per_server(servers: Iterable[list[_Entry]]) -> Iterator[_Entry]:
+    """Yield the entry of each server that has the lowest address that is a source.
 
     If a server sends from none of its addresses, as behind proxies, any of them may be the reachable one. All are kept.
     """
-    servers: dict[Hashable, list[_Entry]] = {}
-    for entry in entries:
-        servers.setdefault(_server_key(entry.registration), []).append(entry)
-    for alternatives in servers.values():
+    for alternatives in servers:
         sources = [entry.source for entry in alternatives if entry.source is not None]
         if sources:
             lowest = min(sources, key=_address_order)
@@ -252,12 +301,48 @@ def _one_per_server(entries: Iterable[_Entry]) -> Iterator[_Entry]:
             yield from (entry for entry in alternatives if not entry.is_local_wildcard)
 
 
+def _hashed_apart(
+    listed: list[Registration], servers: Mapping[Hashable, list[_Entry]]
+) -> Iterator[Registration]:
+    """Yield the registrations, and relabel the servers that consistent hashing could not distinguish.
+
+    Hosts can have the same first address, as virtual machines behind NAT do. Each is then hashed by the lowest of its
+    announced addresses that the others do not have, so all clients still agree.
+    """
+    by_address: dict[str, list[Registration]] = {}
+    for registration in listed:
+        by_address.setdefault(hashed_address(registration.endpoint), []).append(registration)
+    for duplicates in by_address.values():
+        if len({each.instance for each in duplicates}) == 1:
+            yield from duplicates
+            continue
+        hosts = {
+            key: {entry.registration.endpoint.host for entry in servers[key]}
+            for key in map(_server_key, duplicates)
+        }
+        owners = collections.Counter(host for each in hosts.values() for host in each)
+        for registration in duplicates:
+            own = [
+                ipaddress.ip_address(host) for host in hosts[_server_key(registration)] if owners[host] == 1
+            ]
+            yield _hashed_by(registration, min(own, key=_address_order)) if own else registration
+
+
+def _hashed_by(registration: Registration, host: Address) -> Registration:
+    labels = MappingProxyType({**registration.endpoint.labels, WILDCARD_LABEL: str(host)})
+    return dataclasses.replace(
+        registration, endpoint=dataclasses.replace(registration.endpoint, labels=labels)
+    )
+
+
 def _server_key(registration: Registration) -> Hashable:
     """Return a value that is equal for the registrations of one server that only differ in their host."""
     if not registration.instance:
         return registration
     endpoint = registration.endpoint
-    options = endpoint.scheme, endpoint.port, endpoint.weight, frozenset(endpoint.labels.items())
+    # If the host's first address changes, the server updates this label in one registration after another.
+    labels = frozenset(label for label in endpoint.labels.items() if label[0] != WILDCARD_LABEL)
+    options = endpoint.scheme, endpoint.port, endpoint.weight, labels
     return registration.instance, registration.started_at, registration.version, options
 
 
