@@ -18,6 +18,7 @@ ROUND_TRIP_S = 0.1
 FAR = Conditions(latency_s=ROUND_TRIP_S / 2, bandwidth_bytes_s=25_000_000)
 NEAR = Conditions(latency_s=0.001, bandwidth_bytes_s=25_000_000)
 SLOW = Conditions(latency_s=0.001, bandwidth_bytes_s=5_000_000)
+CRAWLING = Conditions(latency_s=0.001, bandwidth_bytes_s=250_000, segment_bytes=16 * KIB)
 FIXED = ConnectionLimits(window_bytes=256 * KIB)
 
 both_protocols = pytest.mark.parametrize("scheme", ["tcp", "grpc"])
@@ -84,12 +85,20 @@ class Link:
         return self.now - began
 
 
-def on_link(scheme, scenario, conditions=FAR, connection=None, max_memory_bytes=512 * MIB, other_services=()):
-    """Simulate `scenario(link)`, and return its result."""
+def on_link(
+    scheme,
+    scenario,
+    conditions=FAR,
+    connection=None,
+    max_memory_bytes=512 * MIB,
+    other_services=(),
+    **changes,
+):
+    """Simulate `scenario(link)`, and return its result. `changes` are further fields of the server's `Limits`."""
     connection, shelf, servers = connection or ConnectionLimits(), Shelf(), []
 
     async def serve(host):
-        limits = Limits(connection=connection, max_memory_bytes=max_memory_bytes)
+        limits = Limits(connection=connection, max_memory_bytes=max_memory_bytes, **changes)
         protocols = [Grpc(reflection=False)]
         async with rpcfw.serve(
             shelf, *other_services, listen="tcp://far:7000", limits=limits, protocols=protocols
@@ -108,7 +117,7 @@ def on_link(scheme, scenario, conditions=FAR, connection=None, max_memory_bytes=
             return await scenario(Link(simulation, servers[0], shelf, client))
 
     # The simulated kernel does not tune its buffers, whose usual size would limit a distant link.
-    size = tcp.SEND_BUFFER_BYTES if conditions is SLOW else 16 * MIB
+    size = tcp.SEND_BUFFER_BYTES if conditions in (SLOW, CRAWLING) else 16 * MIB
     with mock.patch.multiple(tcp, SEND_BUFFER_BYTES=size, RECEIVE_BUFFER_BYTES=size):
         return simulate(main, seed=1, permute=False, conditions=conditions)
 
