@@ -25,8 +25,8 @@ pytestmark = pytest.mark.linux(reason="the comparison reads /proc")
 CHECKOUT = Side("the checkout", Path(sys.executable), ROOT)
 
 
-def test_the_grid_has_260_loads_with_different_names():
-    assert len(grid()) == len({str(load) for load in grid()}) == 260
+def test_the_grid_has_266_loads_with_different_names():
+    assert len(grid()) == len({str(load) for load in grid()}) == 266
 
 
 def test_a_selection_matches_whole_words():
@@ -208,6 +208,7 @@ def test_the_workers_run_each_kind_of_call_and_each_client():
         "grpc reply 64KB x200 cancelling",
         "http request 4MB x1 prompt",
         "http download 1MB x1 prompt",
+        "native request 1MB x16 prompt slowlink",
         "raw upload 100B x16 prompt stream=65535 connection=65535 frame=1",
     ]
     with start_workers("loads", CHECKOUT, CHECKOUT) as (worker, _):

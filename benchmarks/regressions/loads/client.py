@@ -12,6 +12,7 @@ import aiohttp
 
 import rpcfw
 from benchmarks.regressions.loads.server import SERVICE, new_service
+from benchmarks.regressions.loads.slow_link import slow_link
 from benchmarks.regressions.loads.traffic import MESSAGES, Traffic
 
 _CANCEL_UNARY_AFTER_S = 0.002
@@ -23,8 +24,8 @@ _QUIET_S = 1.0
 class HttpStub:
     """A stub for HTTP/1.1, with a connection for each running call."""
 
-    def __init__(self, traffic: Traffic) -> None:
-        self._url = f"http://127.0.0.1:{traffic.port.value}/{SERVICE}/"
+    def __init__(self, traffic: Traffic, port: int) -> None:
+        self._url = f"http://127.0.0.1:{port}/{SERVICE}/"
         self._messages = traffic.messages
         self._encoded = [b'"%s"' % base64.b64encode(message) for message in traffic.messages]
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), raise_for_status=True)
@@ -68,11 +69,12 @@ async def run_client(traffic: Traffic) -> None:
         for number in numbers:
             await _call(stub, traffic, number)
 
-    async with rpcfw.connect(f"{scheme}://127.0.0.1:{traffic.port.value}") as client:
+    link = slow_link if load.has_slow_link else contextlib.nullcontext
+    async with link(traffic.port.value) as port, rpcfw.connect(f"{scheme}://127.0.0.1:{port}") as client:
         stub = client.stub(new_service(traffic))
         await stub.ping()
         if load.protocol == "http":
-            stub = HttpStub(traffic)
+            stub = HttpStub(traffic, port)
         traffic.checkpoint()
         await asyncio.gather(*(keep_calling(stub) for _ in range(load.concurrency)))
         if load.kind == "oneway":

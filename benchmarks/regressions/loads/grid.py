@@ -36,11 +36,14 @@ class Load:
     concurrency: int
     consumer: str
     peer: Peer | None = None
+    has_slow_link: bool = False
 
     def __str__(self) -> str:
         name = f"{self.protocol} {self.kind} {SIZES[self.message_bytes]} x{self.concurrency} {self.consumer}"
         if self.peer:
             return f"{name} {self.peer}"
+        if self.has_slow_link:
+            return f"{name} slowlink"
         return name
 
     @property
@@ -59,7 +62,7 @@ class Load:
 
 def grid() -> list[Load]:
     """Return all loads."""
-    return [*_ordinary_loads(), *_raw_loads()]
+    return [*_ordinary_loads(), *_raw_loads(), *_slow_link_loads()]
 
 
 def select(words: list[str]) -> list[Load]:
@@ -89,6 +92,11 @@ def _is_included(load: Load) -> bool:
     if load.kind == "oneway":
         return load.consumer != "cancelling"
     return True
+
+
+def _slow_link_loads() -> Iterator[Load]:
+    for kind, protocol in itertools.product(("request", "reply"), ("native", "grpc", "http")):
+        yield Load(protocol, kind, 1_000_000, 16, "prompt", has_slow_link=True)
 
 
 def _raw_loads() -> Iterator[Load]:

@@ -1,4 +1,4 @@
-"""The service of the loads, and its server with default limits."""
+"""The service of the loads, and its server."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 
 SERVICE = "load.Load"
+_SLOW_LINK_LIMITS = rpcfw.Limits(stall_s=1)
+"""With this timeout, a load of three seconds outlasts it. All other loads have the default limits."""
 
 
 def new_service(traffic: Traffic) -> Any:
@@ -51,7 +53,11 @@ def new_service(traffic: Traffic) -> Any:
 async def run_server(traffic: Traffic) -> None:
     """Serve all three protocols on one port, until the process is killed."""
     service = new_service(traffic)
-    async with rpcfw.serve(service(), listen="tcp://127.0.0.1:0", protocols=[Grpc(), Http()]) as server:
+    limits = _SLOW_LINK_LIMITS if traffic.load.has_slow_link else rpcfw.Limits()
+    protocols = [Grpc(), Http()]
+    async with rpcfw.serve(
+        service(), listen="tcp://127.0.0.1:0", protocols=protocols, limits=limits
+    ) as server:
         traffic.port.value = server.endpoint.port
         traffic.arrived.release()
         await asyncio.Future()

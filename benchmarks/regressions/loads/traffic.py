@@ -85,7 +85,7 @@ def _message(number: int, size: int) -> bytes:
 
 
 def _call_count(load: Load) -> int:
-    if load.is_stream or load.peer:
+    if load.is_stream or load.peer or load.has_slow_link:
         return load.concurrency
     return max(load.concurrency, _BUDGET_BYTES // (load.message_bytes + _CALL_COST_BYTES))
 

@@ -102,16 +102,16 @@ def _measure(load: Load) -> None:
             stack.callback(processes[role].kill)
             if not traffic.arrived.acquire(timeout=_RUN_LIMIT_S):
                 sys.exit(f"the {role} did not start")
-        if load.protocol not in ("native", "grpc"):
+        if load.has_slow_link:
+            processes.clear()  # the usage depends on the link's timing, and repeating such a load takes long
+        elif load.protocol not in ("native", "grpc"):
             del processes["client"]  # it does not use rpcfw
         before = {role: _usage(process) for role, process in processes.items()}
         traffic.proceed.release()
         wait_s = _time_small_calls(traffic)
-        measures = {
-            "failed": traffic.calls - traffic.completed.value,
-            "wrong": traffic.corrupt.value,
-            "wait ms": wait_s * 1000,
-        }
+        measures = {"failed": traffic.calls - traffic.completed.value, "wrong": traffic.corrupt.value}
+        if not load.has_slow_link:
+            measures["wait ms"] = wait_s * 1000
         for role, process in processes.items():
             after = _usage(process)
             measures[f"{role} CPU ms"] = after.cpu_ms - before[role].cpu_ms
