@@ -16,7 +16,7 @@ from typing import Any, Self
 
 import msgspec
 
-from rpcfw._core.call import Call, Handler, attach_rules, own_deadline_of
+from rpcfw._core.call import Call, Handler, SendBy, attach_rules, own_deadline_of
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.stand_ins import revealing
@@ -165,6 +165,8 @@ class Failback:
         for attempt in range(1, self._attempts + 1):
             await asyncio.sleep(backoff.next_s())
             deadline = math.inf if timeout_s == math.inf else loop.time() + timeout_s
+            if type(call.deadline) is SendBy:
+                deadline = SendBy(deadline)
             try:
                 await handler(msgspec.structs.replace(call, deadline=deadline))
             except Exception as error:

@@ -100,7 +100,7 @@ async def test_only_a_call_with_a_reply_inherits_the_deadline(scheme, is_sync):
     async with backend(scheme, is_sync=is_sync) as (mail, stub):
         await in_handler(stub.send, scheme, is_sync=is_sync)
         assert await mail.timeouts.get() == CALLER_S
-        await in_handler(stub.notify, scheme, is_sync=is_sync)
+        await in_handler(stub.with_options(timeout_s=CLIENT_S).notify, scheme, is_sync=is_sync)
         assert await mail.timeouts.get() == CLIENT_S
 
 

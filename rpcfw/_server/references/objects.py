@@ -366,9 +366,9 @@ class ExportedObjects:
                 by_name[method.name] = MethodEntry.of(len(entries), method)
                 middleware = (self._keep_during, *self._middleware) if method.oneway else self._middleware
                 own = guarding_replays(middleware, method, functools.partial(call, is_replay=True))
-                entries.append(ServedMethod(codec_of(method), handler, own))
+                entries.append(ServedMethod(codec_of(method), handler, own, pools.get(method.path)))
         hello = Hello(self._limits, services, memory_of(self._middleware))
-        kind.methods = MethodTable(entries, hello, pools)
+        kind.methods = MethodTable(entries, hello)
         return kind
 
     async def _call(self, kind: ObjectKind, call: Call, *, is_replay: bool = False) -> Any:

@@ -7,6 +7,7 @@ import pytest
 
 import rpcfw
 from rpcfw import blocking
+from rpcfw._protocols.grpc.client.connection import GrpcConnection
 from rpcfw.grpc import Grpc
 from rpcfw.transport import default_transports
 from tests.protocols.grpc.raw import GRPC, OK, RESPONSE, Peer, codec_of, framed, scripted
@@ -89,9 +90,10 @@ async def test_a_lost_connection_logs_its_unconfirmed_calls(caplog):
 
 
 @virtual_time
-async def test_a_call_that_exceeds_the_memory_budget_is_logged_once(caplog):
+async def test_a_call_that_exceeds_the_memory_budget_raises_and_is_logged_once(caplog):
     async with served(max_memory_bytes=100_000) as setup:
-        await setup.connect().note(bytes(200_000))
+        with pytest.raises(rpcfw.RpcError, match="RESOURCE_EXHAUSTED"):
+            await setup.connect(retry=None).note(bytes(200_000))
     (warning,) = warnings(caplog)
     assert "t.Lab/note failed with RESOURCE_EXHAUSTED" in warning
 
@@ -195,8 +197,8 @@ OUTCOMES = {  # the server's script, the size of the argument, and the code in t
 @virtual_time
 async def test_the_client_logs_the_failures_that_no_rpcfw_server_has_logged(name, caplog):
     script, size, code = OUTCOMES[name]
-    async with scripted(script, {ngh2.Setting.INITIAL_WINDOW_SIZE: 100}, timeout_s=1) as (client, peers):
-        await client.stub(Lab).note(b"secret" * size)
+    async with scripted(script, {ngh2.Setting.INITIAL_WINDOW_SIZE: 100}) as (client, peers):
+        await client.stub(Lab).with_options(timeout_s=1).note(b"secret" * size)
         peers[0].is_silent = name == "never written"
         await asyncio.sleep(2)
     assert [f"t.Lab/note failed with {code}" in each for each in warnings(caplog)] == [True] * bool(code)
@@ -221,18 +223,20 @@ async def test_calls_whose_streams_were_reset_count_toward_max_streams(headers):
 
 
 @virtual_time
-async def test_resets_at_the_deadline_cost_no_calls_even_if_the_server_reads_them_late(caplog):
+async def test_resets_at_the_deadline_cost_no_calls_even_if_the_server_reads_them_late(monkeypatch, caplog):
+    monkeypatch.setattr(GrpcConnection, "on_one_way_credit", lambda *_: None)  # as behind a proxy
     mail, transports = Mail(), default_transports()
-    options = {"limits": limits(connection=rpcfw.ConnectionLimits(max_streams=3)), "protocols": [Grpc()]}
+    options = {"limits": limits(connection=rpcfw.ConnectionLimits(max_streams=4)), "protocols": [Grpc()]}
     async with (
         rpcfw.serve(mail, listen="mem://mail", transports=transports, **options) as server,
-        rpcfw.connect(grpc_url(server.endpoint), transports=transports, timeout_s=2) as client,
+        rpcfw.connect(grpc_url(server.endpoint), transports=transports) as client,
     ):
-        await client.stub(Mail).send()
+        stub = client.stub(Mail).with_options(timeout_s=2)
+        await stub.send()
         await asyncio.sleep(3)
         link = await stop_reading(server)
         for _ in range(3):
-            await asyncio.gather(*(client.stub(Mail).send() for _ in range(3)))
+            await asyncio.gather(*(stub.send() for _ in range(3)))
             await asyncio.sleep(2.01)
         link.resume_reading()
     assert mail.started == 10

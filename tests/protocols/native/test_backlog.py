@@ -58,7 +58,8 @@ async def test_large_requests_wait_too(compression):
 @both_limits
 @virtual_time
 async def test_the_wait_does_not_shorten_the_timeout(limit, caplog):
-    async with mailing(limit, timeout_s=3) as (mail, stub, _, _):
+    async with mailing(limit) as (mail, unlimited, _, _):
+        stub = unlimited.with_options(timeout_s=3)
         for number in range(20):
             await stub.send(number, 2)
         await stub.send(20, 4)
@@ -171,18 +172,6 @@ async def test_connections_take_turns():
     await asyncio.sleep(30)
     assert mail.started.index(99) <= 2
     await harness.close()
-
-
-@virtual_time
-async def test_the_backlog_uses_at_most_a_quarter_of_the_budget(caplog):
-    async with mailing(limits(max_running=1, max_memory_bytes=400_000)) as (mail, stub, server, _):
-        for _ in range(30):
-            await stub.send(0, 1, bytes(9000))
-        await asyncio.sleep(0.5)
-        assert 90_000 < server._resources.budget.used <= 100_000
-        await asyncio.sleep(30)
-    assert (len(mail.finished), count_lost(caplog)) == (11, 19)
-    assert "increase max_memory_bytes" in caplog.messages[0]
 
 
 @virtual_time

@@ -59,6 +59,9 @@ class SessionEvents(Protocol):
     def on_settings_ack(self) -> None:
         """Handle the server's acknowledgment of settings."""
 
+    def on_one_way_credit(self, size: int) -> None:
+        """Handle the server's credit for one-way calls."""
+
     def on_goaway(self, reason: str, *, is_error: bool) -> None:
         """Handle the server's request not to start more calls."""
 
@@ -277,6 +280,9 @@ class ClientSession(Http2Link):
 
     def on_settings_ack(self) -> None:
         self._events.on_settings_ack()
+
+    def on_one_way_credit(self, size: int) -> None:
+        self._events.on_one_way_credit(size)
 
     def on_ping_ack(self, data: bytes) -> None:
         self._awaits_ping_ack = False

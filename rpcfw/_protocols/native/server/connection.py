@@ -105,6 +105,9 @@ class ServerConnection(ServerRequests):
             # With authentication, requests stay compressed until the caller is accepted, which bounds their memory.
             has_login = any(method.recognizes for method in self.dispatcher.methods.values())
             self.session.start_compression(keeps_compressed=has_login)
+        if self._table.has_one_way:
+            answer = dataclasses.replace(answer, one_way_credit=self.allowance.window_bytes)
+            self.session.keep_promised(self.allowance.promised_bytes)
         self.session.link.write(answer.pack())
         # Calls on references (tunnels) and the server's calls to itself keep working during a graceful shutdown.
         if self.dispatcher.draining and not (self.session.is_tunnel or self.is_local):
@@ -118,6 +121,7 @@ class ServerConnection(ServerRequests):
         raise ProtocolError("unexpected frame type received from the client")
 
     def _lost(self, reason: str, error: BaseException | None) -> None:
+        self.allowance.close()
         for exchange in list(self._exchanges.values()):
             self._orphan(exchange)
             if not exchange.codec.spec.oneway:  # no caller waits for one-way calls, so they continue

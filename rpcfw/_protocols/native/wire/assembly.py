@@ -5,6 +5,8 @@ If there is no memory for a message, it is read and discarded. Only its call fai
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from rpcfw._core.budget import LARGE_BYTES, Budget, EarlyMemory
 from rpcfw._protocols.native.wire.frames import CHUNK, FRAME_NAMES
 from rpcfw._protocols.native.wire.large import LargeBody, lazy_buffer
@@ -48,9 +50,18 @@ class Assemblies:
 
     Attributes:
         by_stream: the messages in progress, by stream ID.
+        promised_bytes: returns how much of those messages is kept even if the budget is exhausted.
     """
 
-    __slots__ = ("_budget", "_early", "_max_message_bytes", "_most", "_of_arguments", "by_stream")
+    __slots__ = (
+        "_budget",
+        "_early",
+        "_max_message_bytes",
+        "_most",
+        "_of_arguments",
+        "by_stream",
+        "promised_bytes",
+    )
 
     def __init__(
         self, max_message_bytes: int, most: int, budget: Budget, early: EarlyMemory, *, of_arguments: bool
@@ -61,6 +72,7 @@ class Assemblies:
         self._early = early
         self._of_arguments = of_arguments
         self.by_stream: dict[int, Assembly] = {}
+        self.promised_bytes: Callable[[], int] = lambda: 0
 
     @property
     def filled(self) -> int:
@@ -142,6 +154,11 @@ class Assemblies:
     def _reserve(self, assembly: Assembly, size: int) -> bool:
         """Reserve memory from the budget for part of a message. If the budget is exhausted, discard the message."""
         if self._budget.take(size):
+            assembly.held += size
+            return True
+        held = sum(each.held for each in self.by_stream.values())
+        if held + size <= min(self.promised_bytes(), self._budget.limit):
+            self._budget.used += size
             assembly.held += size
             return True
         assembly.body = assembly.packed = None

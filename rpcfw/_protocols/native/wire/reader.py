@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 from rpcfw._core.budget import LARGE_BYTES, Budget, EarlyMemory
 from rpcfw._core.speedups import Splitter
@@ -208,6 +209,10 @@ class FrameReader(Splitter):
     def drop(self, stream: int) -> None:
         """Discard a partly received message after its stream was reset."""
         self._messages.drop(stream)
+
+    def keep_promised(self, promised_bytes: Callable[[], int]) -> None:
+        """Receive chunked messages of up to the returned total size even if the budget is exhausted."""
+        self._messages.promised_bytes = promised_bytes
 
     @property
     def progress(self) -> int:

@@ -21,6 +21,7 @@ from rpcfw._protocols.native.wire.frames import (
     GOAWAY,
     METADATA,
     ONEWAY,
+    RECEIPT,
     REFERENCES,
     REFUSED,
     RESET,
@@ -36,6 +37,7 @@ FLAGS = {
     ONEWAY: "ONEWAY",
     REFUSED: "REFUSED",
     REFERENCES: "REFERENCES",
+    RECEIPT: "RECEIPT",
 }
 _WIDTH = 16
 _HEX = re.compile(r"^ {4}([0-9a-f]{4,8})  ([0-9a-f ]{47})  \|")

@@ -12,7 +12,7 @@ class Audit:
     def __init__(self) -> None:
         self.calls: asyncio.Queue[tuple[str, float]] = asyncio.Queue()
 
-    @rpcfw.method(oneway=True)
+    @rpcfw.method(oneway=True, timeout_s=3600)
     async def note(self) -> None:
         call = rpcfw.current_call()
         self.calls.put_nowait((call.metadata["tenant"], call.deadline - asyncio.get_running_loop().time()))
