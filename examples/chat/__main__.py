@@ -12,12 +12,18 @@ class Screen:
     """A listener that prints each message."""
 
     def __init__(self) -> None:
-        self.changed = asyncio.Event()
+        self._changed = asyncio.Event()
+        self._last = ""
 
     async def receive(self, line: str) -> None:
         print(line, flush=True)
-        self.changed.set()
-        self.changed.clear()
+        self._last = line
+        self._changed.set()
+        self._changed.clear()
+
+    async def until(self, line: str) -> None:
+        while self._last != line:
+            await self._changed.wait()
 
 
 async def join(endpoint: str, name: str) -> None:
@@ -35,12 +41,14 @@ async def demo() -> None:
         async with await room.join("Ada", screen) as ada:
             command = (sys.executable, "-m", "examples.chat", str(server.endpoint), "Bob")
             bob = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=DEVNULL)
-            await screen.changed.wait()
+            await screen.until("Bob: (joined)")
             await ada.say("Hello, Bob!")
+            await screen.until("Ada: Hello, Bob!")
             print("Killing Bob's process with SIGKILL")
             bob.kill()
-            await screen.changed.wait()
+            await screen.until("Bob: (left)")
             await ada.say("The room still works.")
+            await screen.until("Ada: The room still works.")
             await bob.communicate()
 
 

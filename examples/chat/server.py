@@ -1,6 +1,6 @@
 """The chat server. Run it with `rpcfw run examples.chat.server:Chat`."""
 
-import asyncio
+import contextlib
 from typing import Protocol
 
 import rpcfw
@@ -10,7 +10,7 @@ import rpcfw
 class Listener(Protocol):
     """Receives a room's messages. Each client implements this interface."""
 
-    @rpcfw.method(timeout_s=2)
+    @rpcfw.method(oneway=True, timeout_s=2)
     async def receive(self, line: str) -> None: ...
 
 
@@ -22,9 +22,9 @@ class Member(rpcfw.Remote):
         self._name, self._listener, self._members = name, listener, members
 
     async def say(self, text: str) -> None:
-        # An unreachable member must not make the call fail.
-        calls = [member._listener.receive(f"{self._name}: {text}") for member in self._members]
-        await asyncio.gather(*calls, return_exceptions=True)
+        for member in [*self._members]:
+            with contextlib.suppress(rpcfw.RpcError):  # this member is unreachable or too far behind
+                await member._listener.receive(f"{self._name}: {text}")
 
     @rpcfw.on_release
     async def leave(self) -> None:
