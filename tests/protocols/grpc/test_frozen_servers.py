@@ -36,7 +36,8 @@ async def freeze(client, peers):
 async def time_out(client, call, count):
     lab = rpcfw.with_options(client.stub(Lab), timeout_s=0.1)
     for _ in range(count):
-        await asyncio.gather(call(lab), asyncio.sleep(0.2), return_exceptions=True)
+        error, _ = await asyncio.gather(call(lab), asyncio.sleep(0.2), return_exceptions=True)
+        assert error.code is rpcfw.Code.DEADLINE_EXCEEDED
 
 
 def wide_server():
@@ -56,7 +57,7 @@ async def test_calls_that_time_out_free_their_requests(kind, caplog):
         finally:
             tracemalloc.stop()
     assert held_bytes < 10 * REQUEST_BYTES
-    assert ("could not be sent before its timeout" in caplog.text) == (kind == "one-way")
+    assert "one-way" not in caplog.text
 
 
 @virtual_time
