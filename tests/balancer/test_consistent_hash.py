@@ -17,7 +17,7 @@ from tests.balancer.nodes import PLAIN, FakeNode, fleet, keyed, many, plain, whi
 KEYS = [keyed(f"user-{number}") for number in range(10_000)]
 
 
-def new(bound: float = 1.25, floor: int = 8) -> ConsistentHash:
+def new(bound: float = 1.25, floor: int | None = None) -> ConsistentHash:
     return ConsistentHash(by_argument("user"), bound=bound, floor=floor, rng=random.Random(1))
 
 
@@ -194,6 +194,21 @@ def test_a_call_without_a_key_goes_to_the_less_busy_of_two() -> None:
         assert isinstance(picked, FakeNode)
         picked.in_flight += 1
     assert all(80 <= node.in_flight <= 120 for node in nodes)
+
+
+@pytest.mark.parametrize(
+    ("options", "used"), [({}, 1), ({"bound": 1.25}, 3), ({"bound": 1.25, "floor": 100}, 1)]
+)
+def test_a_busy_key_only_leaves_its_node_with_a_bound(options: dict, used: int) -> None:
+    nodes, balancer = many(3), ConsistentHash(by_argument("user"), **options)
+    for _ in range(60):
+        balancer.pick(nodes, KEYS[0]).in_flight += 1
+    assert sum(node.in_flight > 0 for node in nodes) == used
+
+
+def test_a_floor_without_a_bound_is_rejected() -> None:
+    with pytest.raises(ValueError, match=r"floor=4 has no effect without a finite bound; add bound=1\.25"):
+        ConsistentHash(by_argument("user"), floor=4)
 
 
 def test_a_bound_below_one_and_an_invalid_key_are_rejected() -> None:

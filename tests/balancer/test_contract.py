@@ -32,7 +32,9 @@ POLICIES: dict[str, Make] = {
     "LeastInFlight": lambda rng, clock: LeastInFlight(rng=rng),
     "IpHash": lambda rng, clock: IpHash(rng=rng),
     "ConsistentHash": lambda rng, clock: ConsistentHash(by_argument("user"), rng=rng),
-    "ConsistentHash, floor=0": lambda rng, clock: ConsistentHash(by_argument("user"), floor=0, rng=rng),
+    "ConsistentHash, floor=0": lambda rng, clock: ConsistentHash(
+        by_argument("user"), bound=1.25, floor=0, rng=rng
+    ),
     "ConsistentHash without keys": lambda rng, clock: ConsistentHash(lambda call: None, rng=rng),
     "PowerOfTwo": lambda rng, clock: PowerOfTwo(rng=rng, clock=clock),
     "ShortestResponse": lambda rng, clock: ShortestResponse(rng=rng, clock=clock),

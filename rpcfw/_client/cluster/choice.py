@@ -3,8 +3,8 @@
 If the routers or breakers reject all ready nodes while others are connecting, a call waits for those instead of
 failing.
 
-With `Sticky` or `ByTag`, the routers still see a node that is replacing its connection, for example after
-`max_age_s`. If they select no other node, the call waits for it, for at most a tenth of its timeout.
+With `Sticky`, `ByTag` or a hashing balancer, a node that is replacing its connection, for example after `max_age_s`,
+remains a candidate. If a call belongs to that node, the call waits for it, for at most a tenth of its timeout.
 """
 
 # The candidates are filtered by traffic rules, circuit breakers, routers and the call's earlier attempts, in that
@@ -23,7 +23,7 @@ import msgspec
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._core.call import Call, CallRouting, RuledCall
-from rpcfw.balancer import Balancer, RoundRobin, SmoothWeighted, WeightedRandom
+from rpcfw.balancer import Balancer, ConsistentHash, IpHash, RoundRobin, SmoothWeighted, WeightedRandom
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.router import Sticky
 from rpcfw.router.derived import Derived
@@ -32,7 +32,7 @@ _MAX_LISTS = 64
 
 
 class Reconnecting(Exception):
-    """Raised if the routers select only nodes that are replacing their connections. The call should wait for them."""
+    """Raised if a call belongs to nodes that are replacing their connections. The call should wait for them."""
 
 
 class _Rank(msgspec.Struct, frozen=True, order=True):
@@ -130,13 +130,14 @@ class RuledNodes:
 class NodeSelector:
     """Selects the node for a call by applying the circuit breakers, the routers and then the load balancer."""
 
-    __slots__ = ("_balancer", "_has_breakers", "_lists", "_routers", "_service")
+    __slots__ = ("_balancer", "_has_breakers", "_lists", "_routers", "_service", "hashes_keys")
 
     def __init__(self, service: str, options: ClusterOptions, balancer: Balancer) -> None:
         self._service = service
         self._routers = options.routers
         self._has_breakers = options.breaker is not None or options.method_breaker is not None
         self._balancer = balancer
+        self.hashes_keys = hashes_keys(balancer)
         self._lists: dict[tuple[Node, ...], tuple[Node, ...]] = {}
 
     def forget_lists(self) -> None:
@@ -165,23 +166,25 @@ class NodeSelector:
             call: The call.
             now: The current time.
             balancer: Replaces the client's balancer, if a traffic rule has its own.
-            awaited: The reconnecting nodes for which the call can wait. Routers still see them, so that a session or a
-                tagged call does not move to another server whenever a connection is replaced.
+            awaited: The reconnecting nodes for which the call can wait. Routers and hashing balancers still see them,
+                so that a session, tag or key does not move to another server whenever a connection is replaced.
 
         Raises:
             RpcError: with code UNAVAILABLE if the routers or circuit breakers exclude every node.
-            Reconnecting: if the routers select only nodes in `awaited`.
+            Reconnecting: if the routers select only nodes in `awaited`, or the key hashes to one of them.
         """
         route = call.route
         if awaited:
             nodes = self._list_of((*nodes, *awaited))
         nodes = self._permitted(nodes, call, now) if self._has_breakers else self._routed(nodes, call, now)
+        if balancer is None:
+            balancer = self._balancer
         if awaited:
+            if self.hashes_keys and balancer.pick(nodes, call) in awaited:
+                raise Reconnecting
             nodes = self._list_of(node for node in nodes if node not in awaited)
             if not nodes:
                 raise Reconnecting
-        if balancer is None:
-            balancer = self._balancer
         if route is not None and route.tried:
             balancer = _balancer_for_retry(balancer, nodes, route.tried, now)
             untried = [node for node in nodes if node.address not in route.tried]
@@ -269,6 +272,11 @@ class NodeSelector:
             f"try again in {wait_s:.1f} s",
             {"retry_after_s": wait_s},
         )
+
+
+def hashes_keys(balancer: Balancer) -> bool:
+    """Return whether a balancer sends the calls of one key to the same node in every client."""
+    return isinstance(balancer, ConsistentHash | IpHash)
 
 
 def _permitted_at(node: Node, call: Call, now: float) -> float:

@@ -9,6 +9,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, Endpoint, RpcError
+from rpcfw.balancer import ConsistentHash, IpHash
 from rpcfw.breaker import ConsecutiveFailures, Recovery, State
 from rpcfw.config import TrafficRules
 from rpcfw.config.rules.editing import set_rule
@@ -211,6 +212,27 @@ async def test_routed_calls_keep_their_node_across_max_age_s(make_router, has_ru
             assert await stub.who() == home
             await asyncio.sleep(0.1)
         assert len(reconnections) >= 4
+
+
+@pytest.mark.parametrize("make_balancer", [lambda: ConsistentHash(lambda call: b"key"), IpHash])
+@virtual_time
+async def test_a_hashed_key_keeps_its_node_across_max_age_s(make_balancer, monkeypatch):
+    async with Fleet() as fleet:
+        for name, max_age_s in [("a", 2), ("b", 3)]:
+            await fleet.harness.serve(Desk(name), listen=f"mem://{name}", limits=limits(max_age_s=max_age_s))
+        await fleet.enlist("a", "b")
+        stub = fleet.connect(balancer=make_balancer()).stub(Desk)
+        home = await stub.who()
+        connect = type(fleet.harness.memory).connect
+
+        async def connect_slowly(*arguments, **options):
+            await asyncio.sleep(0.3)
+            return await connect(*arguments, **options)
+
+        monkeypatch.setattr(type(fleet.harness.memory), "connect", connect_slowly)
+        while now() < 10:
+            assert await stub.who() == home
+            await asyncio.sleep(0.1)
 
 
 def reject_every_other_call(handler):

@@ -7,11 +7,11 @@ import pytest
 
 import rpcfw
 from rpcfw import CallRoute, Code, RpcError
-from rpcfw.balancer import ConsistentHash, LeastInFlight, RoundRobin, SmoothWeighted, by_metadata
+from rpcfw.balancer import LeastInFlight, RoundRobin, SmoothWeighted
 from rpcfw.breaker import ConsecutiveFailures, Recovery
 from rpcfw.config import TrafficRules
 from rpcfw.config.rules.editing import set_rule
-from rpcfw.router import ByTag, PreferZone, Subset
+from rpcfw.router import ByTag
 from tests.client.cluster.fleet import Desk, Fleet, shares
 from tests.client.cluster.test_fallbacks import BREAKER, fail_twice
 from tests.client.cluster.test_missing_methods import New, Old
@@ -131,23 +131,6 @@ async def test_a_rule_is_skipped_only_if_none_of_its_nodes_has_the_method(second
         async with rpcfw.connect(*urls, transports=harness.transports, rules=TrafficRules(store)) as client:
             assert {await client.stub(New).new() for _ in range(12)} == {expected}
     assert ("ignoring the rule 'tests.Shop route local'" in caplog.text) == (second is Old)
-
-
-@pytest.mark.parametrize(
-    ("cluster", "warns"),
-    [
-        ({}, False),
-        ({"routers": [PreferZone("eu")]}, False),
-        ({"routers": [PreferZone("eu"), Subset("client-7", 2)]}, True),
-        ({"subset": 2}, True),
-    ],
-)
-@virtual_time
-async def test_hashing_within_a_subset_logs_a_warning(cluster, warns, caplog):
-    async with Fleet() as fleet:
-        fleet.connect(balancer=ConsistentHash(by_metadata("user")), cluster=cluster)
-        fleet.connect(balancer=RoundRobin(), cluster=cluster)
-    assert caplog.text.count("only hashes within this client's subset") == warns
 
 
 @virtual_time

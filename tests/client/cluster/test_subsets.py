@@ -10,7 +10,7 @@ from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.membership import MAX_REPLACED
 from rpcfw.balancer import ConsistentHash, IpHash, RoundRobin, by_metadata
 from rpcfw.health import Status
-from rpcfw.router import ByTag, ByVersion, Canary, PreferZone, Subset
+from rpcfw.router import ByTag, ByVersion, Canary, PreferZone, Sticky, Subset
 from tests.balancer.nodes import PLAIN, FakeNode
 from tests.client.cluster.fleet import Desk, Fleet, shares
 from tests.client.cluster.simulated import assert_shares
@@ -118,22 +118,27 @@ async def test_an_outage_does_not_make_a_client_connect_to_the_whole_fleet():
         assert len(client.nodes) == 3 + MAX_REPLACED
 
 
+@pytest.mark.parametrize("balancer", [ConsistentHash(by_metadata("user")), IpHash()])
+@pytest.mark.parametrize("cluster", [{"subset": 2}, {"routers": [PreferZone("eu"), Subset("client-7", 2)]}])
+def test_hashing_within_a_subset_is_rejected(balancer, cluster):
+    with pytest.raises(ValueError, match=f"{type(balancer).__name__} cannot be combined with a subset"):
+        rpcfw.connect("mem://a", "mem://b", balancer=balancer, cluster=rpcfw.ClusterOptions(**cluster))
+
+
 @pytest.mark.parametrize(
-    ("balancer", "cluster", "warnings"),
+    ("balancer", "cluster"),
     [
-        (ConsistentHash(by_metadata("user")), {"subset": 2}, 1),
-        (IpHash(), {"subset": 2}, 1),
-        (IpHash(), {"routers": [Subset("client-7", 2)]}, 1),
-        (IpHash(), {}, 0),
-        (RoundRobin(), {"subset": 2}, 0),
+        (ConsistentHash(by_metadata("user")), {"routers": [PreferZone("eu")]}),
+        (RoundRobin(), {"subset": 2, "routers": [Sticky(by_metadata("user"))]}),
     ],
+    ids=["hashing without a subset", "a subset with Sticky"],
 )
 @virtual_time
-async def test_hashing_within_a_subset_gets_one_warning(balancer, cluster, warnings, caplog):
+async def test_both_alternatives_to_hashing_within_a_subset_keep_a_key_on_one_node(balancer, cluster):
     async with Fleet() as fleet:
         await fleet.open("a", "b", "c")
-        await shares(fleet.connect(balancer=balancer, cluster=cluster).stub(Desk), 5)
-    assert len([message for message in caplog.messages if "subset" in message]) == warnings
+        stub = fleet.connect(balancer=balancer, cluster=cluster).stub(Desk)
+        assert len(await shares(stub.with_options(metadata={"user": "ada"}), 6)) == 1
 
 
 @virtual_time
