@@ -1,8 +1,8 @@
 """Selects the node for a call according to the routing rules of its service.
 
 As with Dubbo's condition routers, the rules are filters, and a filter that leaves no node is skipped unless it is
-forced. They filter all reachable nodes, so ejection and circuit breakers only choose among the permitted ones. As in
-Istio, a canary's percentage does not depend on the number of its nodes.
+forced, which `disabled` always is. They filter all reachable nodes, so ejection and circuit breakers only choose among
+the permitted ones. As in Istio, a canary's percentage does not depend on the number of its nodes.
 
 A canary at 0% is "rolled back": its nodes are excluded, and the other, "stable" nodes take all calls. The exception is
 a "preview", a route or tag that has only ever selected canary nodes, and is therefore meant to reach them.
@@ -131,7 +131,9 @@ class Routing:
         """Return the filters that remove disabled nodes, and nodes that a rule gives the weight 0."""
         filters: list[_Filter] = []
         if disabled := {address for address, is_disabled in self._rules.disabled.items() if is_disabled}:
-            filters.append(self._filter("disabled", lambda node: node.endpoint.address not in disabled))
+            filters.append(
+                self._filter("disabled", lambda node: node.endpoint.address not in disabled, force=True)
+            )
         if drained := self._rules.weight.keys() - self._weights.keys():
             filters.append(self._filter("weight 0", lambda node: node.endpoint.address not in drained))
         return filters
@@ -206,11 +208,15 @@ class Routing:
         canary may still get previews, so it does not count. The pool uses this to end the ejection of unused nodes.
         """
         rules, address = self._rules, node.endpoint.address
-        if rules.disabled.get(address) or rules.weight.get(address) == 0:
+        if self.disables(address) or rules.weight.get(address) == 0:
             return True
         is_rolled_back = rules.canary and not rules.canary.percent and selects(rules.canary, node)
         may_get_previews = self._routes or self._tag
         return bool(is_rolled_back) and not (always and may_get_previews)
+
+    def disables(self, address: str) -> bool:
+        """Return whether the instance at an address is disabled."""
+        return self._rules.disabled.get(address, False)
 
     def check_sole(self, nodes: Sequence[Any], call: RuledCall) -> None:
         """Raise RpcError if a forced rule excludes the only server of a client."""

@@ -1,6 +1,7 @@
 """Random rules meet errors, pauses, restarts and store outages. Run it with `make sim-rules`.
 
-While a permitted instance is reachable, no call may reach an excluded one. With `force`, none ever may.
+While a permitted instance is reachable, no call may reach an excluded one. With `force`, none ever may. No call ever
+reaches a disabled instance.
 """
 
 import asyncio
@@ -133,6 +134,7 @@ async def scenario(simulation):
                     await asyncio.sleep(0.1)
     for number, instance in received:
         rules, method, began, ended = calls[number]
+        assert instance.address not in rules.get("disabled", ()), f"{method} reached {instance.name}; {rules}"
         if instance in (excluded := excluded_by(rules, method, instances)):
             reachable = [
                 each.name

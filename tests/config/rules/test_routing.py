@@ -82,15 +82,47 @@ async def test_routes_and_tags_take_precedence_over_the_canary():
 
 @virtual_time
 async def test_rule_that_leaves_no_instance_is_logged_once_and_ignored(caplog):
-    await (store := Store()).set("disabled", True, "mem://a")
+    await (store := Store()).set("weight", 0, "mem://a")
     async with fleet(store, "a", "b") as (stub, _, _):
         assert await spread(stub) == {"b": 30}
-        await store.set("disabled", True, "mem://b")
+        await store.set("weight", 0, "mem://b")
         assert (await spread(stub)).total() == 30
         await store.set("timeout_s", 3)
         await rpcfw.with_options(stub, route=(route := rpcfw.CallRoute())).name()
-    assert "shop.Stock disabled: ignored" in str(route)
-    assert caplog.text.count("ignoring the rule 'shop.Stock disabled'") == 1
+    assert "shop.Stock weight 0: ignored" in str(route)
+    assert caplog.text.count("ignoring the rule 'shop.Stock weight 0'") == 1
+
+
+@pytest.mark.parametrize("others", [(), ("mem://down",)], ids=["the only address", "the other is down"])
+@pytest.mark.parametrize("has_version_rule", [False, True])
+@virtual_time
+async def test_disabled_instance_gets_no_calls_even_if_no_other_is_left(others, has_version_rule, caplog):
+    await (store := Store()).set("disabled", True, "mem://a")
+    if has_version_rule:
+        await store.set("canary", {"percent": 10, "version": "2.0"})
+    async with (
+        serve(warehouse := Warehouse("a"), listen="mem://a"),
+        connect("mem://a", *others, rules=TrafficRules(store)) as client,
+    ):
+        with pytest.raises(rpcfw.RpcError, match="no permitted instance is reachable") as raised:
+            await client.stub(Stock).name()
+        assert raised.value.details["rule"] == "shop.Stock disabled"
+        assert warehouse.calls == 0
+        await store.unset("disabled", "mem://a")
+        assert await client.stub(Stock).name() == "a"
+
+
+@virtual_time
+async def test_call_waits_for_a_restarting_instance_instead_of_using_a_disabled_one():
+    await (store := Store()).set("disabled", True, "mem://a")
+    async with (
+        serve(Warehouse("a"), listen="mem://a"),
+        connect("mem://a", "mem://b", rules=TrafficRules(store)) as client,
+    ):
+        call = asyncio.ensure_future(client.stub(Stock).name())
+        await asyncio.sleep(0.5)
+        async with serve(Warehouse("b"), listen="mem://b"):
+            assert await call == "b"
 
 
 @virtual_time
