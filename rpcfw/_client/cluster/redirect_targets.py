@@ -57,9 +57,8 @@ class RedirectTargets:
 
     async def close(self) -> None:
         """Close the connections."""
-        channels = list(self._channels.values())
+        await asyncio.gather(*(channel.close() for channel in self._channels.values()))
         self._channels.clear()
-        await asyncio.gather(*(channel.close() for channel in channels))
 
     def _channel(self, address: str) -> Channel:
         channel = self._channels.get(address)

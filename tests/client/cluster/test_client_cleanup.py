@@ -6,9 +6,12 @@ import gc
 import pytest
 
 import rpcfw
+from rpcfw.config import TrafficRules
 from rpcfw.middleware import Broadcast
+from rpcfw.registry import Registration, StaticRegistry
 from tests.client.cluster.fleet import Desk, Fleet
 from tests.client.cluster.listing import SlowTransport
+from tests.config.rules.fleet import Store
 from tests.support.harness import QUIET
 from tests.support.virtual_time import virtual_time, wakeups_within
 
@@ -26,19 +29,65 @@ async def test_a_closed_client_leaves_no_timer(open_for_s):
     assert await wakeups_within(60) == 0
 
 
-@pytest.mark.parametrize("iterations", range(1, 8))
+async def cancel_every_await(work, after):
+    """Let a coroutine run for some iterations, and then cancel it as an anyio scope does, until it has ended."""
+    task = asyncio.ensure_future(work)
+    for _ in range(after):
+        await asyncio.sleep(0)
+    while task.cancel():
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("iterations", range(1, 16))
+@pytest.mark.parametrize("urls", [("mem://a",), ("mem://a", "mem://b"), ()], ids=str)
 @virtual_time
-async def test_a_shielded_close_finishes_if_its_caller_is_cancelled(iterations):
+async def test_a_cancelled_close_leaves_no_connection_and_no_task(urls, iterations):
     async with Fleet() as fleet:
         await fleet.open("a", "b")
-        client = fleet.connect()
+        tasks, rules = asyncio.all_tasks(), TrafficRules(store := Store())
+        if urls:
+            client = rpcfw.connect(*urls, transports=fleet.harness.transports, rules=rules)
+        else:
+            client = fleet.connect(rules=rules)
         await client.stub(Desk).who()
-        closing = asyncio.shield(client.close())
-        for _ in range(iterations):
-            await asyncio.sleep(0)
-        assert closing.cancel()
+        await cancel_every_await(client.close(), after=iterations)
         await asyncio.sleep(1)
         assert [server.connections for server in fleet.servers.values()] == [0, 0]
+        assert not store.watchers
+        assert asyncio.all_tasks() <= tasks
+
+
+@virtual_time
+async def test_a_cancellation_does_not_interrupt_the_close_of_the_clients_own_registry(monkeypatch):
+    steps = []
+
+    async def close_slowly(_):
+        steps.append("began")
+        await asyncio.sleep(2)
+        steps.append("ended")
+
+    monkeypatch.setattr(StaticRegistry, "close", close_slowly)
+    client = rpcfw.connect("static://127.0.0.1:7000")
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(client.close(), 1)
+    await client.close()
+    assert steps == ["began", "ended"]
+
+
+@virtual_time
+async def test_the_watch_of_a_registry_can_close_its_client():
+    class Closing(StaticRegistry):
+        async def watch(self, service):
+            yield frozenset([Registration(service, rpcfw.Endpoint.parse("mem://a"))])
+            await asyncio.sleep(1)
+            await client.close()
+
+    async with Fleet() as fleet:
+        await fleet.start("a")
+        client = rpcfw.connect(Closing(["mem://a"]), transports=fleet.harness.transports)
+        await client.stub(Desk).who()
+        await asyncio.sleep(2)
+        assert fleet.servers["a"].connections == 0
 
 
 @virtual_time
