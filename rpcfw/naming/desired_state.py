@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.interface import Claim, Refusal
+from rpcfw.naming.standby import Standby
 from rpcfw.naming.tenure import Tenure
 from rpcfw.registry import Registration
 
@@ -43,6 +44,7 @@ class DesiredEntry:
         number: the sequence number of the change that added this entry.
         lost: the reason why this process no longer owns the name, or an empty string while the name is bound.
         tenure: how long the registries have certainly kept the name.
+        standby: this process's earlier failures to bind the name, or None for a registration.
     """
 
     registration: Registration
@@ -51,6 +53,7 @@ class DesiredEntry:
     number: int = 0
     lost: str = ""
     tenure: Tenure = dataclasses.field(default_factory=Tenure, repr=False)
+    standby: Standby | None = dataclasses.field(default=None, repr=False)
 
     @property
     def id(self) -> EntryId:
@@ -84,6 +87,15 @@ class Shard:
             else:
                 registrations.append(text)
         return registrations, claims
+
+    def standbys(self) -> dict[str, Standby]:
+        """Return the `Standby` of each name whose `bind` block is being entered."""
+        entries = (stack[-1] for stack in self.held.values())
+        return {
+            entry.name: entry.standby
+            for entry in entries
+            if entry.standby is not None and not entry.replace and not entry.tenure.has_begun
+        }
 
 
 class DesiredState:

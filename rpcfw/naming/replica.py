@@ -14,7 +14,7 @@ import contextvars
 import errno
 import functools
 import random
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Mapping
 from typing import Any, Protocol
 
 from rpcfw._client.client import Client
@@ -23,6 +23,7 @@ from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.naming.address import url_of
 from rpcfw.naming.desired_state import DesiredState, EntryId, Shard
 from rpcfw.naming.interface import ACCEPTS_CHANGES, LEASE_S, Granted, NameService, Refusal, Snapshot, Terms
+from rpcfw.naming.standby import Standby
 from rpcfw.naming.view import Entries, EntryChanges
 from rpcfw.registry.lease_keeper import RENEWALS_PER_LEASE
 from rpcfw.registry.registration import Registration
@@ -41,6 +42,8 @@ _UNCONFIRMED = -1
 """A version before every change of the desired state, so that `_register` sends all shards."""
 _LEASE_TASK = "registering"
 """The name, in error messages, of the task that sends registrations and renews their leases."""
+WITHHELD = Code.FAILED_PRECONDITION
+"""The code of the `Refusal` for a claim that this process has not sent, because the registry is still settling."""
 
 
 class ReplicaObserver(Protocol):
@@ -298,6 +301,9 @@ class RegistryReplica:
     async def _register_shard(self, shard: Shard) -> None:
         number = shard.number
         registrations, claims = shard.to_request(self.address, asyncio.get_running_loop().time())
+        standbys = shard.standbys()
+        withheld = await self._withheld_claims(standbys)
+        claims = [claim for claim in claims if claim.name not in withheld]
         try:
             granted = await self.stub.register(shard.lease, number, registrations, claims)
         except RpcError as error:
@@ -308,7 +314,25 @@ class RegistryReplica:
                 return
             raise
         self._accepted[shard] = number
-        self._record_grant(shard, granted)
+        for refusal in granted.refused:
+            if refusal.code == Code.ALREADY_EXISTS and refusal.what in standbys:
+                standbys[refusal.what].record_rejection(self.address, self._registry_run_id)
+        self._record_grant(shard, Granted(granted.lease_s, [*granted.refused, *withheld.values()]))
+
+    async def _withheld_claims(self, standbys: Mapping[str, Standby]) -> dict[str, Refusal]:
+        """Return a refusal for each name that may only be free because its holder has yet to reach this registry."""
+        withheld = {}
+        for name, standby in standbys.items():
+            if not standby.may_be_unaware(self.address, self._registry_run_id):
+                continue
+            answer = await self.stub.find(name)
+            if answer.bound is None and answer.settling_s > 0:
+                message = (
+                    f"{name!r} was bound to another server before {self.url} restarted, and that server has "
+                    f"{answer.settling_s:.1f} s left to bind it again; try again later, or use rebind"
+                )
+                withheld[name] = Refusal(name, True, WITHHELD, message)
+        return withheld
 
     async def _renew(self) -> None:
         # Shards with changes or rejected entries are renewed when `_register` sends them.

@@ -148,6 +148,112 @@ def test_a_restarted_registry_gives_a_name_to_the_first_server_that_asks(how):
     at_site("one", scenario)
 
 
+async def start_standby(site):
+    """Start a server that calls `bind` until it has the name. Return the list of its errors."""
+    errors = []
+
+    async def main(_):
+        async with serving("standby") as server:
+            while True:
+                try:
+                    async with site.holding("standby", server, naming.bind, "oven"):
+                        await server.wait_closed()
+                except RpcError as error:
+                    errors.append(error)
+                await asyncio.sleep(0.1)
+
+    site.simulation.host("standby", main)
+    await asyncio.sleep(0.5)
+    return errors
+
+
+async def restart_registries(site):
+    for registry in site.registries:
+        await site.simulation.crash(registry)
+    await asyncio.sleep(1)
+    for registry in site.registries:
+        await site.simulation.restart(registry)
+
+
+@every_kind
+def test_a_standby_leaves_the_name_to_a_holder_that_reaches_a_restarted_registry_later(kind):
+    async def scenario(site):
+        await site.start("primary", naming.bind)
+        errors = await start_standby(site)
+        site.simulation.partition("primary", site.registries)
+        await restart_registries(site)
+        await asyncio.sleep(0.6)
+        site.simulation.heal()
+        await asyncio.sleep(3 * LEASE_S)
+        assert site.believers() == await site.reached() == ["primary"]
+        assert {error.code for error in errors} == {Code.ALREADY_EXISTS}
+
+    at_site(kind, scenario)
+
+
+@every_kind
+def test_a_standby_takes_the_name_after_a_lease_if_the_holder_has_died_with_the_registry(kind):
+    async def scenario(site):
+        (await site.start("primary", naming.bind)).crash()
+        await start_standby(site)
+        await restart_registries(site)
+        await asyncio.sleep(3 * LEASE_S)
+        assert await site.reached() == ["standby"]
+
+    at_site(kind, scenario)
+
+
+def test_a_restarted_registry_does_not_delay_a_standby_while_another_knows_that_the_name_is_free():
+    async def scenario(site):
+        await site.start("primary", naming.bind)
+        await start_standby(site)
+        await site.simulation.crash("names1")
+        await site.simulation.restart("names1")
+        site.simulation.partition("primary", "names1")
+        await site.drain("primary")
+        await asyncio.sleep(LEASE_S / 3)
+        assert "standby" in site.believers()
+
+    at_site("several", scenario)
+
+
+def test_a_standby_takes_a_released_name_from_a_registry_that_is_settling_but_knew_the_holder():
+    async def scenario(site):
+        await restart_registries(site)
+        await site.start("primary", naming.bind)
+        await start_standby(site)
+        await site.drain("primary")
+        assert await site.reached() == ["standby"]
+
+    at_site("one", scenario)
+
+
+def test_rebind_takes_a_name_that_is_withheld_from_a_standby():
+    async def scenario(site):
+        url, target = f"{site.url}/oven", ("tcp://standby:7000", Shop)
+        (await site.start("primary", naming.bind)).crash()
+        with pytest.raises(RpcError, match="already bound"):
+            await naming.bind(url, *target).__aenter__()
+        await restart_registries(site)
+        with pytest.raises(RpcError, match=r"before rpcfw://names1:7400 restarted.* use rebind"):
+            await naming.bind(url, *target).__aenter__()
+        async with naming.rebind(url, *target):
+            assert list(await naming.names(site.url)) == ["oven"]
+
+    at_site("one", scenario)
+
+
+async def test_a_conflict_within_one_process_does_not_affect_its_next_registry():
+    listen = "tcp://127.0.0.1:0"
+    for _ in range(2):
+        async with naming.serve(listen) as registry:
+            listen = registry.endpoint
+            url = f"rpcfw://127.0.0.1:{listen.port}/oven"
+            async with naming.bind(url, "tcp://first:7000", Shop):
+                with pytest.raises(RpcError, match="already bound"):
+                    await naming.bind(url, "tcp://second:7000", Shop).__aenter__()
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_a_rebind_outlasts_a_registry_that_restarts_before_the_old_holder_is_told(seed):
     async def scenario(site):
