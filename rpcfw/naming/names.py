@@ -18,12 +18,21 @@ from rpcfw._core.checks.arguments import shown
 from rpcfw._core.checks.async_only import async_only
 from rpcfw._core.endpoint import Endpoint, configured_endpoint
 from rpcfw._core.interface import ServiceSpec, spec_of
+from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw._server.server import Server
 from rpcfw.errors import Code, InterfaceError, RpcError
 from rpcfw.naming.address import endpoints_of
 from rpcfw.naming.desired_state import DesiredEntry
-from rpcfw.naming.queries import all_holders, find_holder, not_found_error, open_name
+from rpcfw.naming.queries import (
+    all_holders,
+    current_holder,
+    find_holder,
+    is_holder,
+    not_found_error,
+    open_name,
+    wrong_server,
+)
 from rpcfw.naming.registry import NamingRegistry
 from rpcfw.registry.registration import Registration
 from rpcfw.transport import Transport
@@ -119,7 +128,7 @@ def bind(
 
     Args:
         url: the registry URL, with the name as its path.
-        target: a running server, or the endpoint of one.
+        target: a running server, or an endpoint. With an endpoint, the name reaches any process that answers there.
         interface: the service to bind. Optional if `target` is a server with only one service.
         advertise: the endpoint that clients should use, if it differs from the one the server listens on.
 
@@ -233,22 +242,57 @@ def lookup(  # noqa: PLR0913  # the arguments of a client
     """
 
     async def connect() -> Client:
-        return Client(
-            [await locate(url, interface, transports)],
+        holder = await locate(url, interface, transports)
+        client = Client(
+            [holder.endpoint],
             timeout_s=timeout_s,
             middleware=middleware,
             options=options,
             transports=transports,
             callback_middleware=callback_middleware,
         )
+        holder.restrict(client)
+        return client
 
     return _Lookup(connect, interface)
 
 
+class LocatedHolder:
+    """The server that `lookup` has found. Another process at its address only gets calls once it holds the name."""
+
+    def __init__(self, url: str, found: Registration, transports: Mapping[str, Transport] | None) -> None:
+        self.endpoint = found.endpoint
+        self._url = url
+        self._found = found
+        self._transports = transports
+
+    def restrict(self, client: Client) -> None:
+        """Make a new client of `endpoint` check each of its connections."""
+        [channel] = client.channels
+        if self._found.instance and isinstance(channel, Channel):
+            channel.check_instances(self._check_instance)
+
+    async def _check_instance(self, address: str, instance: object) -> str:
+        if is_holder(self._found, address, instance):
+            return ""
+        registry, name = open_name(self._url, self._transports)
+        try:
+            async with _closing(registry):
+                holder, _ = await current_holder(registry, name)
+        except RpcError as error:
+            return (
+                f"cannot check whether the new server at {address} holds the name {name!r}: {error.message}"
+            )
+        if holder is None or not is_holder(holder, address, instance):
+            return wrong_server(name, address)
+        self._found = holder
+        return ""
+
+
 async def locate(
     url: str, interface: Callable[..., object], transports: Mapping[str, Transport] | None
-) -> Endpoint:
-    """Return the endpoint that a name is bound to. Raises the errors of `lookup`."""
+) -> LocatedHolder:
+    """Return the server that a name is bound to. Raises the errors of `lookup`."""
     registry, name = open_name(url, transports)
     async with _closing(registry):
         _, _, registry_timeout_s = endpoints_of(url)
@@ -261,7 +305,7 @@ async def locate(
             f"pass the {found.service} interface to `lookup`",
             executed=False,
         )
-    return found.endpoint
+    return LocatedHolder(url, found, transports)
 
 
 def _spec_for_lookup(interface: object) -> ServiceSpec:

@@ -56,6 +56,19 @@ async def find_holder(registry: NamingRegistry, name: str, timeout_s: float) -> 
         await asyncio.sleep(POLL_S)
 
 
+def is_holder(holder: Registration | None, address: str, instance: object) -> bool:
+    """Return whether the server with an instance ID is the holder. A name bound to an address has no ID."""
+    return holder is not None and holder.endpoint.address == address and holder.instance in ("", instance)
+
+
+def wrong_server(name: str, address: str) -> str:
+    """Return the message for a server that answers at the address of a name's holder."""
+    return (
+        f"the server at {address} does not hold the name {name!r}; a holder that restarts must call `rebind`, and "
+        "if several processes share the address, bind the address instead of a server"
+    )
+
+
 async def all_holders(registry: NamingRegistry) -> dict[str, Registration]:
     """Return every name with its server, sorted by name."""
     newest: dict[str, Bound] = {}
