@@ -7,6 +7,7 @@ import math
 import random
 import statistics
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -157,6 +158,15 @@ def test_rounding_errors_do_not_accumulate() -> None:
     detector = PhiAccrual(1.0, window=10, min_std_s=0.001, acceptable_pause_s=1e7)
     intervals = [rng.uniform(0.0, 1e6) for _ in range(105)] + [1.0] * 20
     assert patience_s(detector, intervals, start=0.0) - 1e7 == pytest.approx(1.0 + 0.001 * EIGHT, abs=1e-6)
+
+
+def test_the_sums_are_only_recomputed_once_per_window() -> None:
+    detector = bare(window=30)
+    with mock.patch.object(
+        PhiAccrual, "_recompute_sums", autospec=True, side_effect=PhiAccrual._recompute_sums
+    ) as spy:
+        patience_s(detector, [1.0] * 300)
+    assert spy.call_count == 10
 
 
 def test_it_remembers_no_more_than_its_window() -> None:

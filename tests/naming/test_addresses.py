@@ -8,6 +8,7 @@ import pytest
 import rpcfw
 import rpcfw.blocking
 from rpcfw import Code, RpcError, naming
+from rpcfw._protocols.native.session import Session
 from rpcfw.transport import TcpTransport
 from tests.naming.places import QUIET, Shop, Stock
 from tests.naming.test_holders import at_site
@@ -112,6 +113,27 @@ def test_a_name_that_is_bound_to_an_address_reaches_any_server_there(reach):
             for label in ("first", "second"):
                 await replace_server(site, label, contextlib.nullcontext)
                 assert await shop.who() == label
+
+    at_site("one", scenario)
+
+
+@pytest.mark.parametrize("answers", [True, False], ids=["late", "never"])
+def test_a_call_waits_for_the_heartbeat_that_identifies_the_server(answers, monkeypatch):
+    answer_ping = Session._ping
+
+    def answer_later(session, *frame):
+        if answers:
+            asyncio.get_running_loop().call_later(0.2, answer_ping, session, *frame)
+
+    async def scenario(site):
+        await site.start("only", naming.bind)
+        async with naming.lookup(f"{site.url}/oven", Shop, timeout_s=None) as shop:
+            monkeypatch.setattr(Session, "_ping", answer_later)
+            if answers:
+                assert await shop.who() == "only"
+            else:
+                with pytest.raises(RpcError, match="did not answer the first heartbeat"):
+                    await shop.who()
 
     at_site("one", scenario)
 
