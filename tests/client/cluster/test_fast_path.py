@@ -141,3 +141,20 @@ async def test_metrics_record_the_duration_of_a_call(fails, status):
         name, labels = "rpc_client_call_duration_seconds", {"rpc_status_code": status}
         assert metrics.value(f"{name}_count", **labels) == 3
         assert metrics.value(f"{name}_sum", **labels) == pytest.approx(0.3)
+
+
+@virtual_time
+async def test_metrics_count_the_calls_in_progress():
+    async with Fleet() as fleet:
+        metrics = Metrics()
+        client = await connected(fleet, observers=[metrics])
+        await client.stub(Desk).who()  # the fast path only counts the later calls of a method
+        for desk in fleet.desks.values():
+            desk.gate.clear()
+        calls = asyncio.gather(*(client.stub(Desk).who() for _ in range(3)))
+        await asyncio.sleep(0.1)
+        assert metrics.value("rpcfw_client_calls_in_progress") == 3
+        for desk in fleet.desks.values():
+            desk.gate.set()
+        await calls
+        assert metrics.value("rpcfw_client_calls_in_progress") == 0
