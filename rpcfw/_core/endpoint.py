@@ -15,10 +15,12 @@ from collections.abc import Container, Mapping
 from types import MappingProxyType
 from urllib.parse import SplitResult, parse_qsl, quote, urlencode, urlsplit
 
+from rpcfw._core.text.url_typos import typo_in
+
 SCHEMES = ("tcp", "tls", "unix", "mem", "udp", "grpc", "grpcs")
 SECURE_SCHEMES = {"tcp": "tls", "udp": "tls", "unix": "tls", "grpc": "grpcs"}
 """Maps each unencrypted scheme to the one to use for TLS."""
-_ENCRYPTION_OPTIONS = ("cert", "ca", "verify_client")
+ENCRYPTION_OPTIONS = ("cert", "ca", "verify_client")
 """The options that show that an address was meant to use TLS. `key` and `hostname` can be ordinary labels."""
 NETWORK_SCHEMES = ("tcp", "tls", "udp", "grpc", "grpcs")
 """The schemes that have a host and a port."""
@@ -26,6 +28,11 @@ LOCAL_URL = "mem://local"
 """The address at which a transaction calls the steps that its own server provides."""
 ALPN = "alpn"
 """The label that lists the protocols to negotiate in a TLS handshake, separated by commas."""
+WILDCARD_LABEL = "wildcard"
+"""Marks an address that was derived from a wildcard listener, and therefore belongs to the server's own host.
+
+Its value is the IP address that identifies this host in consistent hashing, or `1` if the server has not named one.
+"""
 
 
 class _DefaultUrl(str):
@@ -130,8 +137,10 @@ def configured_endpoint(url: str | Endpoint, secure_scheme: str = "") -> Endpoin
         secure_scheme: The scheme to suggest for TLS, if it is not the usual one.
 
     Raises:
-        ValueError: The URL is invalid, or has a TLS option but is not encrypted.
+        ValueError: The URL is invalid or mistyped, or has a TLS option but is not encrypted.
     """
+    if isinstance(url, str) and (typo := typo_in(plain_url(url))):
+        raise ValueError(f"invalid endpoint {url!r}: {typo}")
     endpoint = Endpoint.parse(url)
     if name := _ignored_tls_option(endpoint.scheme, endpoint.labels):
         secure = secure_scheme or SECURE_SCHEMES[with_protocol(endpoint).scheme]
@@ -153,7 +162,7 @@ def check_scheme_option(scheme: str, labels: Container[str]) -> None:
 def _ignored_tls_option(scheme: str, labels: Container[str]) -> str:
     if scheme not in SECURE_SCHEMES:
         return ""
-    return next((name for name in _ENCRYPTION_OPTIONS if name in labels), "")
+    return next((name for name in ENCRYPTION_OPTIONS if name in labels), "")
 
 
 def with_protocol(endpoint: Endpoint) -> Endpoint:
@@ -186,7 +195,8 @@ def _location_of(parts: SplitResult) -> tuple[str, int, str]:
         return parts.netloc, port or 0, ""
     host = parts.hostname
     if not host or port is None:
-        raise ValueError(f"missing host or port; expected a URL such as {parts.scheme}://127.0.0.1:7000")
+        missing = "port" if host else "host"
+        raise ValueError(f"missing {missing}; expected a URL such as {parts.scheme}://127.0.0.1:7000")
     return host, port, ""
 
 
@@ -205,6 +215,18 @@ def is_loopback(host: str) -> bool:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
+
+
+def hashed_address(endpoint: Endpoint) -> str:
+    """Return the address that consistent hashing uses. It is the same for all addresses of a wildcard listener."""
+    host = endpoint.labels.get(WILDCARD_LABEL)
+    if host is None or host == endpoint.host:
+        return endpoint.address
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return endpoint.address
+    return dataclasses.replace(endpoint, host=host).address
 
 
 def plain_url(text: str) -> str:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
+from contextvars import ContextVar
 from typing import Final
 
 from rpcfw._core.interface import CallKind, MethodSpec, ServiceSpec
@@ -34,6 +35,12 @@ REPLICATED: Final = "replicated"
 """The schema name of the marker for methods whose calls are deduplicated by every server of the service."""
 GENERATED_KEY_BYTES: Final = 16
 _HEX_OF_GENERATED_KEY: Final = re.compile("[0-9a-f]{32}")
+
+replicated_services: ContextVar[Container[str]] = ContextVar("rpcfw_replicated_services", default=())
+"""The services that a client's servers have listed as replicated. The collection grows as the client connects.
+
+It is set while a client builds its middleware, for `Retry`.
+"""
 
 
 class KeyedMetadata(bytes):

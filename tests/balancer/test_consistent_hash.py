@@ -11,13 +11,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.balancer import ConsistentHash, IpHash, Node, by_argument
 from tests.balancer.nodes import PLAIN, FakeNode, fleet, keyed, many, plain, while_serving
 
 KEYS = [keyed(f"user-{number}") for number in range(10_000)]
 
 
-def new(bound: float = 1.25, floor: int = 8) -> ConsistentHash:
+def new(bound: float = 1.25, floor: int | None = None) -> ConsistentHash:
     return ConsistentHash(by_argument("user"), bound=bound, floor=floor, rng=random.Random(1))
 
 
@@ -38,6 +39,38 @@ def test_a_node_that_joins_takes_its_share_of_keys_and_no_other_moves(count: int
     )
     assert set(moved) == {joined}
     assert 0.5 / (count + 1) <= len(moved) / len(KEYS) <= 1.5 / (count + 1)
+
+
+def at(*urls: str) -> list[FakeNode]:
+    nodes = many(len(urls))
+    for node, url in zip(nodes, urls, strict=True):
+        node.endpoint = Endpoint.parse(url)
+    return nodes
+
+
+def positions(balancer: ConsistentHash, nodes: list[FakeNode]) -> list[int]:
+    return [nodes.index(balancer.pick(nodes, call)) for call in KEYS[:100]]
+
+
+@pytest.mark.parametrize(
+    ("listed", "hashed"),
+    [
+        ("tcp://172.17.0.1:7000?wildcard=10.0.0.1", "tcp://10.0.0.1:7000"),
+        ("tls://[fd00::1]:7001?wildcard=fd01::1", "tls://[fd01::1]:7001"),
+        ("tcp://172.17.0.1:7000?wildcard=1", "tcp://172.17.0.1:7000"),
+        ("tcp://172.17.0.1:7000?wildcard=*.example.com", "tcp://172.17.0.1:7000"),
+    ],
+)
+def test_a_wildcard_listener_is_hashed_by_the_address_in_its_label(listed: str, hashed: str) -> None:
+    other = "tcp://10.0.0.2:7000"
+    assert positions(new(), at(listed, other)) == positions(new(), at(hashed, other))
+
+
+def test_a_running_balancer_follows_a_changed_wildcard_label() -> None:
+    balancer, nodes = new(), at("tcp://172.17.0.1:7000?wildcard=10.0.0.1", "tcp://10.0.0.2:7000")
+    before = positions(balancer, nodes)
+    nodes[0].endpoint = Endpoint.parse("tcp://172.17.0.1:7000?wildcard=10.0.0.3")
+    assert positions(balancer, [*nodes]) == positions(new(), nodes) != before
 
 
 def test_removing_a_node_moves_only_its_keys() -> None:
@@ -194,6 +227,21 @@ def test_a_call_without_a_key_goes_to_the_less_busy_of_two() -> None:
         assert isinstance(picked, FakeNode)
         picked.in_flight += 1
     assert all(80 <= node.in_flight <= 120 for node in nodes)
+
+
+@pytest.mark.parametrize(
+    ("options", "used"), [({}, 1), ({"bound": 1.25}, 3), ({"bound": 1.25, "floor": 100}, 1)]
+)
+def test_a_busy_key_only_leaves_its_node_with_a_bound(options: dict, used: int) -> None:
+    nodes, balancer = many(3), ConsistentHash(by_argument("user"), **options)
+    for _ in range(60):
+        balancer.pick(nodes, KEYS[0]).in_flight += 1
+    assert sum(node.in_flight > 0 for node in nodes) == used
+
+
+def test_a_floor_without_a_bound_is_rejected() -> None:
+    with pytest.raises(ValueError, match=r"floor=4 has no effect without a finite bound; add bound=1\.25"):
+        ConsistentHash(by_argument("user"), floor=4)
 
 
 def test_a_bound_below_one_and_an_invalid_key_are_rejected() -> None:

@@ -1,5 +1,6 @@
 """Declarations on a replicated service take effect or are reported."""
 
+import asyncio
 import itertools
 import socket
 from typing import Protocol
@@ -41,6 +42,50 @@ async def test_a_read_that_only_the_implementation_marks_is_not_a_command(addres
         assert await client.stub(Prices).peek()
 
 
+async def test_a_read_can_be_idempotent_on_the_interface_and_do_what_a_command_cannot(
+    address, tmp_path, caplog
+):
+    @rpcfw.service
+    class Stock(Protocol):
+        async def add(self, name: str) -> None: ...
+
+        @rpcfw.idempotent
+        async def names(self) -> set[str]: ...
+
+    async def extra() -> str:
+        return "milk"
+
+    @rpcfw.raft.replicated
+    class Shop(Stock):
+        items: list[str]
+
+        async def add(self, name: str) -> None:
+            self.items.append(name)
+
+        @rpcfw.raft.reads
+        async def names(self, more: str = rpcfw.Depends(extra)) -> set[str]:
+            await asyncio.sleep(0)
+            return {*self.items, more}
+
+    async with rpcfw.raft.serve(Shop, address, data=tmp_path, secret=False), rpcfw.connect(address) as client:
+        await client.stub(Stock).add("tea")
+        assert await client.stub(Stock).names() == {"tea", "milk"}
+    assert "stubs cannot see" not in caplog.text
+
+
+def test_a_command_cannot_be_idempotent_on_the_interface():
+    @rpcfw.service
+    class Stock(Protocol):
+        @rpcfw.idempotent
+        async def clear(self) -> None: ...
+
+    with pytest.raises(rpcfw.InterfaceError, match="is a replicated command"):
+
+        @rpcfw.raft.replicated
+        class Shop(Stock):
+            async def clear(self) -> None: ...
+
+
 async def test_a_provider_cannot_mistake_a_default_for_the_state(address, tmp_path, caplog):
     @rpcfw.raft.replicated
     @rpcfw.service
@@ -54,7 +99,7 @@ async def test_a_provider_cannot_mistake_a_default_for_the_state(address, tmp_pa
         async def quote(self, price: int = rpcfw.Depends(_price)) -> int:
             return price
 
-    async with rpcfw.raft.serve(Shop, address, data=tmp_path), rpcfw.connect(address) as client:
+    async with rpcfw.raft.serve(Shop, address, data=tmp_path, secret=False), rpcfw.connect(address) as client:
         with pytest.raises(rpcfw.RpcError, match="AttributeError"):
             await client.stub(Shop).quote()
     assert "read 'price' in the method instead" in caplog.text
