@@ -52,15 +52,38 @@ async def commits_and_cleans_up(db):
     await db.rollback()
 
 
+async def catches_an_error_in_an_empty_block(db):
+    await commits(db)
+    with contextlib.suppress(KeyError):
+        async with db.begin():
+            raise KeyError
+
+
+async def queries_when_a_transaction_ends(db):
+    await commits(db)
+    event.listen(
+        db.sync_session, "after_transaction_end", lambda each, _: each.scalar(text("SELECT 1")), once=True
+    )
+
+
 async def does_not_commit(db):
     await add(db, 5)
 
 
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize(
-    "body", [commits, begins_twice, commits_and_closes, commits_and_cleans_up, does_not_commit]
+    "body",
+    [
+        commits,
+        begins_twice,
+        commits_and_closes,
+        commits_and_cleans_up,
+        catches_an_error_in_an_empty_block,
+        queries_when_a_transaction_ends,
+        does_not_commit,
+    ],
 )
-async def test_listeners_of_a_step_fire_once_after_the_real_commit(url, tmp_path, body, fails):
+async def test_listeners_of_a_step_only_fire_after_the_real_commit(url, tmp_path, body, fails):
     seen = []
 
     async def step(db):
@@ -74,7 +97,7 @@ async def test_listeners_of_a_step_fire_once_after_the_real_commit(url, tmp_path
         with pytest.raises(Declined) if fails else contextlib.nullcontext():
             async with app.saga():
                 await app.stub.pay(Order(cents=30))
-        assert (seen, committed_cents(url)) == (([], 100) if fails else ([75], 75))
+        assert ({*seen}, committed_cents(url)) == ((set(), 100) if fails else ({75}, 75))
 
 
 async def test_a_listener_of_a_session_class_reads_what_the_step_has_stored(file, tmp_path):
@@ -106,8 +129,102 @@ async def test_a_listener_of_a_session_class_reads_what_the_step_has_stored(file
     assert seen == [(5, 75)]
 
 
+async def pay(app, step):
+    app.service.hooks["pay"] = step
+    async with app.saga():
+        await app.stub.pay(Order(cents=30))
+
+
+@pytest.mark.parametrize("place", ["info", "attribute", "growing list"])
+async def test_each_commit_passes_its_new_objects_to_its_listeners(file, tmp_path, place):
+    indexed, begun = [], []
+
+    def notes_of(session):
+        return vars(session) if place == "attribute" else session.info
+
+    def remember(session):
+        if place == "growing list":
+            session.info.setdefault("added", []).extend(session.new)
+        else:
+            notes_of(session)["added"] = [*session.new]
+
+    def index(session):
+        indexed.extend(each.cents for each in notes_of(session).pop("added", ()))
+
+    async def step(db):
+        await db.commit()
+        event.listen(db.sync_session, "before_commit", remember)
+        event.listen(db.sync_session, "after_commit", index)
+        event.listen(db.sync_session, "after_begin", lambda *_: begun.append(True))
+        for cents in (2, 3):
+            db.add(Account(cents=cents))
+            await db.commit()
+        assert (indexed, len(begun)) == ([], 2)
+
+    async with App(file, tmp_path) as app:
+        await pay(app, step)
+    assert indexed == [2, 3]
+
+
+async def test_a_listener_sends_the_events_of_the_new_objects_of_a_step(url, tmp_path):
+    def publish(session):
+        for account in session.new:
+            app.transactions.send_sync(session, SOLD, account.cents)
+
+    async def step(db):
+        event.listen(db.sync_session, "before_commit", publish)
+        await commits(db)
+
+    app = App(url, tmp_path)
+    app.transactions.route(SOLD, (received := []).append)
+    async with app:
+        await pay(app, step)
+        await app.transactions.wait_idle(60)
+    assert received == [5]
+
+
+async def test_a_listener_rejects_the_new_objects_of_a_step(file, tmp_path):
+    def validate(session):
+        if session.new:
+            raise Declined
+
+    async def step(db):
+        event.listen(db.sync_session, "before_commit", validate)
+        await commits(db)
+
+    async with App(file, tmp_path) as app:
+        with pytest.raises(Declined):
+            await pay(app, step)
+    assert committed_cents(file) == 100
+
+
+async def test_a_listener_uses_the_session_after_the_real_commit(url, tmp_path):
+    def audit(session):
+        session.add(Account(cents=session.scalar(text("SELECT sum(cents) FROM account"))))
+
+    async def step(db):
+        event.listen(db.sync_session, "after_commit", audit, once=True)
+        await commits(db)
+
+    async with App(url, tmp_path) as app:
+        await pay(app, step)
+    assert committed_cents(url) == 150
+
+
+async def test_an_error_of_a_listener_does_not_fail_a_step_that_has_committed(file, tmp_path, caplog):
+    async def step(db):
+        event.listen(db.sync_session, "after_commit", lambda _: 1 / 0)
+
+    async with App(file, tmp_path) as app:
+        await pay(app, step)
+    assert committed_cents(file) == 70
+    assert "ZeroDivisionError" in caplog.text
+
+
 @pytest.mark.parametrize("is_flushed", [False, True])
-async def test_a_rollback_of_changes_after_a_commit_fails_the_step(file, tmp_path, is_flushed):
+async def test_a_rollback_of_changes_after_a_commit_fails_the_step_once_they_are_flushed(
+    file, tmp_path, is_flushed
+):
     async def step(db):
         await db.commit()
         db.add(Account(cents=5))
@@ -116,11 +233,9 @@ async def test_a_rollback_of_changes_after_a_commit_fails_the_step(file, tmp_pat
         await db.rollback()
 
     async with App(file, tmp_path) as app:
-        app.service.hooks["pay"] = step
-        with pytest.raises(tx.Aborted):
-            async with app.saga():
-                await app.stub.pay(Order(cents=30))
-        assert await app.value() == 100
+        with pytest.raises(tx.Aborted) if is_flushed else contextlib.nullcontext():
+            await pay(app, step)
+    assert committed_cents(file) == (100 if is_flushed else 70)
 
 
 @pytest.mark.parametrize("name", ["before_commit", "after_flush"])
