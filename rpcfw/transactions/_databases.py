@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import os
+from typing import NamedTuple
 from urllib.parse import urlsplit
 from urllib.request import url2pathname
 
 from sqlalchemy import URL, Connection, Engine, text
 from sqlalchemy.exc import DBAPIError
+
+_NAME_QUERIES = {
+    "postgresql": "SELECT current_database()",
+    "mysql": "SELECT DATABASE()",
+    "mariadb": "SELECT DATABASE()",
+}
 
 
 def check_rolls_back(connection: Connection, prefix: str | None) -> None:
@@ -17,13 +23,16 @@ def check_rolls_back(connection: Connection, prefix: str | None) -> None:
     pooled = connection.connection
     rolls_back = not connection.dialect.detect_autocommit_setting(pooled)
     if connection.dialect.name == "sqlite":
-        # An engine may turn on autocommit and emit BEGIN itself, and SQLAlchemy does not see the `autocommit` of
-        # Python 3.12. The driver only begins a transaction before a write, so run one that has no effect.
         driver = pooled.driver_connection
         assert driver is not None
-        if rolls_back and not driver.in_transaction:
+        # SQLAlchemy does not see the `autocommit` of Python 3.12, so test each connection once. The driver only begins
+        # a transaction before a write, so run one that has no effect.
+        if rolls_back and not (driver.in_transaction or pooled.info.get("rpcfw_begins")):
             connection.execute(text(f"DELETE FROM {prefix or ''}rpcfw_outbox_keys WHERE 0"))
-        rolls_back = driver.in_transaction
+            rolls_back = pooled.info["rpcfw_begins"] = driver.in_transaction
+        rolls_back = (
+            rolls_back or driver.in_transaction
+        )  # an engine may turn on autocommit, and emit BEGIN itself
     if not rolls_back:
         raise ValueError(
             "the session commits each statement, so a rollback would not discard the record of a message; "
@@ -36,41 +45,48 @@ def address_of(url: URL) -> URL:
     return url._replace(drivername=url.get_backend_name(), username=None, password=None)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Database:
+class Database(NamedTuple):
     """The database that a connection really reaches.
 
     Attributes:
-        name: Its name or path. This is empty in MariaDB, where a session reaches all databases of its server.
-        id: The random ID in its tables, which distinguishes servers. It is "" before the application's first start,
-            and None if it cannot be read.
+        name: Its name or path.
+        id: The random ID in its tables, which distinguishes servers, or None before the application's first start.
+        is_readable: Whether the connection could look for the ID. A role that only sends messages may be unable to.
     """
 
     name: str
     id: str | None = None
+    is_readable: bool = False
 
-    def differs_from(self, other: Database) -> bool:
-        """Return whether two databases are known to be different."""
-        has_ids = self.id is not None and other.id is not None
-        return self.name != other.name or (has_ids and self.id != other.id)
+    def differs_from(self, other: Database, dialect: str) -> bool:
+        """Return whether a session on one database is known not to reach the tables of the other."""
+        if self.is_readable and other.is_readable and self.id != other.id:
+            return True
+        if dialect == "sqlite":
+            return os.path.realpath(self.name) != os.path.realpath(other.name)
+        return dialect != "mysql" and self.name != other.name  # a MariaDB session reaches its whole server
 
 
 def database_of(connection: Connection, prefix: str | None) -> Database:
     """Ask a connection for its database. `prefix` qualifies the library's tables."""
-    if connection.dialect.name == "sqlite":
-        _, _, path = connection.exec_driver_sql("PRAGMA database_list").all()[0]
-        return Database(path and os.path.realpath(path))
-    name = ""
-    if connection.dialect.name == "postgresql":
-        name = connection.execute(text("SELECT current_database()")).scalar_one()
-    query = f"SELECT application FROM {prefix or ''}rpcfw_instances WHERE id = 'database'"
-    # A role that only sends messages may not be allowed to read that table.
-    with contextlib.suppress(DBAPIError), connection.begin_nested():
-        return Database(name, connection.scalar(text(query)) or "")
+    name = name_of(connection)
+    if connection.dialect.name != "sqlite":
+        query = f"SELECT application FROM {prefix or ''}rpcfw_instances WHERE id = 'database'"
+        with contextlib.suppress(DBAPIError), connection.begin_nested():
+            return Database(name, connection.scalar(text(query)), is_readable=True)
     return Database(name)
 
 
-def file_of(engine: Engine) -> str:
-    """Return the file of a SQLite engine. A new connection could wait for the lock of the session that is checked."""
+def name_of(connection: Connection) -> str:
+    """Ask a connection for the name or the path of its database."""
+    if connection.dialect.name == "sqlite":
+        return str(connection.exec_driver_sql("PRAGMA database_list").all()[0].file)
+    return str(connection.scalar(text(_NAME_QUERIES[connection.dialect.name])))
+
+
+def name_in_url(engine: Engine) -> str:
+    """Return the name or the path of an engine's database without connecting. A `creator` may open another."""
+    if engine.dialect.name != "sqlite":
+        return engine.url.database or ""
     [path], options = engine.dialect.create_connect_args(engine.url)
-    return os.path.realpath(url2pathname(urlsplit(path).path) if options.get("uri") else path)
+    return os.path.abspath(url2pathname(urlsplit(path).path) if options.get("uri") else path)

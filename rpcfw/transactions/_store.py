@@ -120,6 +120,8 @@ class ExtendedStore(Store, Protocol):
 
     _location: str
     """The names of the database and its schema, which distinguish it from a copy."""
+    _prefix: str | None
+    """The text before the names of the library's tables, such as "public."."""
 
     def _reserve(self, idle_s: float) -> ExtendedStore:
         """Return a store with its own pool, whose transactions the database ends after `idle_s` idle seconds."""
@@ -290,9 +292,10 @@ async def has_method_column(store: Store | Reserved) -> bool:
     return not is_missing
 
 
-def method_migration(store: Store | Reserved) -> str:
+def method_migration(store: Store) -> str:
     """Return the statement that adds the column `method`. It rewrites no rows, and other processes can ignore it."""
-    return f"ALTER TABLE rpcfw_steps ADD COLUMN method {_BYTES[store.dialect]}"
+    prefix = store._prefix if is_extended(store) else None
+    return f"ALTER TABLE {prefix or ''}rpcfw_steps ADD COLUMN method {_BYTES[store.dialect]}"
 
 
 def insert(

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import sqlite3
+import subprocess
+import sys
 
 import pytest
 from sqlalchemy import NullPool, create_engine, event, make_url, text
@@ -183,6 +185,51 @@ async def test_another_spelling_of_the_database_is_accepted(url):
         send_sync(application(url)[0], sync_engine(other), 2)
         await app.wait_idle(60)
     assert sorted(received) == [1, 2]
+
+
+FIRST_SENDS = """
+from gevent import monkey; monkey.patch_all()
+import sys, gevent, sqlalchemy.orm
+from rpcfw import transactions as tx
+from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+
+app = tx.Transactions("shop", SqlAlchemyStore(sys.argv[1]))
+engine = sqlalchemy.create_engine(sys.argv[1].replace("://", "+psycopg://") + "&application_name=web")
+
+def send():
+    with sqlalchemy.orm.Session(engine) as db, db.begin():
+        app.send_sync(db, tx.Topic("sold", int), 1)
+
+gevent.joinall([gevent.spawn(send) for _ in range(4)], raise_error=True)
+engine.dispose()
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("url", ["postgresql"], indirect=True)
+async def test_greenlets_compare_their_databases_concurrently(url):
+    app, received = application(url)
+    async with app:
+        await asyncio.to_thread(
+            subprocess.run, [sys.executable, "-c", FIRST_SENDS, url], check=True, timeout=60
+        )
+        await app.wait_idle(60)
+    assert received == [1] * 4
+
+
+async def test_a_sqlite_connection_is_only_tested_for_autocommit_once(file):
+    app, _ = application(with_tables(file))
+    engine, statements = create_engine(file), []
+    event.listen(engine, "before_cursor_execute", lambda _, __, sql, *___: statements.append(sql.split()[0]))
+    for _ in range(2):
+        with Session(engine) as db:
+            app.send_sync(db, SOLD, 1)
+    assert statements == ["DELETE", "INSERT", "INSERT"]
+    with Session(engine) as db:
+        assert db.scalar(text("SELECT count(*) FROM rpcfw_outbox")) == 0
+    with pytest.raises(ValueError, match="without AUTOCOMMIT"):
+        send_sync(app, engine.execution_options(isolation_level="AUTOCOMMIT"))
+    engine.dispose()
 
 
 def test_an_unstarted_store_accepts_a_creator_whose_session_has_locked_the_file(file):

@@ -9,6 +9,7 @@ from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.schema import CreateSchema
 
 import rpcfw
 from rpcfw import transactions as tx
@@ -17,7 +18,7 @@ from rpcfw.transactions._held import held_steps
 from rpcfw.transactions._store import new_id
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore, metadata
 from tests.transactions.shop import SESSION, App, Shop, add
-from tests.transactions.test_foreign_sessions import on_servers, sync_engine
+from tests.transactions.test_foreign_sessions import async_engine, on_servers, sync_engine
 
 
 async def hold(app):
@@ -134,6 +135,23 @@ async def test_steps_work_before_and_after_a_migration_of_the_application(
         assert await held_methods(app) == [None, "Shop/hold"]
         await undo(app, old, "Shop/hold")
         assert await app.value() == 70
+
+
+@on_servers
+async def test_the_logged_statement_names_a_mapped_schema(url, tmp_path, caplog):
+    options = {"execution_options": {"schema_translate_map": {None: "Mapped Steps"}}}
+    with sync_engine(url, **options).begin() as connection:
+        connection.execute(CreateSchema("Mapped Steps"))
+        metadata.create_all(connection)
+        schema = connection.dialect.identifier_preparer.quote_schema("Mapped Steps")
+        connection.execute(text(f"ALTER TABLE {schema}.rpcfw_steps DROP COLUMN method"))
+    async with without_migration(async_engine(url, **options), tmp_path):
+        pass
+    with sync_engine(url).begin() as connection:
+        connection.execute(text(re.search("`(ALTER .*)`", caplog.text)[1]))
+    async with without_migration(async_engine(url, **options), tmp_path) as app:
+        await hold(app)
+        assert await held_methods(app) == ["Shop/hold"]
 
 
 @on_servers
