@@ -309,6 +309,70 @@ async def test_tenants_on_the_search_path_that_share_the_tables_have_their_own_m
     assert seen == [True, True, False]
 
 
+async def is_new_with(app, engine, schema_map, selected=None):
+    async with AsyncSession(engine.execution_options(schema_translate_map=schema_map)) as db, db.begin():
+        if selected:
+            await db.execute(text(f"CREATE SCHEMA IF NOT EXISTS {selected}"))
+            await db.execute(text(f"{'USE' if engine.name == 'mysql' else 'SET search_path TO'} {selected}"))
+        return await app.is_new(db, "1")
+
+
+@on_servers
+async def test_a_map_that_selects_the_same_schemas_is_the_same_tenant(url):
+    engine = async_engine(url)
+    app, _ = application(url)
+    async with app:
+        assert await is_new_with(app, engine, {})
+        assert not await is_new_with(
+            app, engine, {None: engine.dialect.default_schema_name, "audit": "audit"}
+        )
+        assert await is_new_with(app, engine, {}, "same_north")
+        assert not await is_new_with(app, engine, {None: "same_north"})
+
+
+async def test_an_entry_of_the_map_of_the_store_selects_no_tenant(url):
+    seen = []
+    for shared in ({}, {"audit": "audit_v2"}):
+        engine = async_engine(url, execution_options={"schema_translate_map": shared})
+        async with application(engine)[0] as app:
+            seen.append(await is_new_with(app, engine, {**shared, "tenant": "north"}))
+    assert seen == [True, False]
+
+
+@on_servers
+async def test_a_store_with_a_mapped_schema_distinguishes_tenants_on_the_search_path(url):
+    with sync_engine(url).begin() as connection:
+        connection.execute(text("CREATE SCHEMA library"))
+    mapped = {None: "library"}
+    engine = async_engine(url, execution_options={"schema_translate_map": mapped})
+    async with application(engine)[0] as app:
+        for expected in (True, False):
+            for schema in ("mapped_north", "mapped_south", None):
+                assert await is_new_with(app, engine, mapped, schema) == expected
+
+
+@pytest.mark.parametrize(
+    "url", ["sqlite", pytest.param("postgresql", marks=pytest.mark.integration)], indirect=True
+)
+async def test_only_one_consumer_without_a_tenant_processes_the_id_of_a_tenant(url):
+    app, _ = application(url)
+    async with app:
+        await is_new(app, "north")
+        assert sum(await asyncio.gather(*(is_new(app, "") for _ in range(4)))) == 1
+
+
+async def test_a_duplicate_needs_one_statement_on_sqlite(file):
+    app, _ = application(with_tables(file))
+    statements = []
+    await is_new(app, "")
+    event.listen(
+        app._store.engine.sync_engine, "before_cursor_execute", lambda *each: statements.append(each)
+    )
+    assert not await is_new(app, "")
+    await app._store.close()
+    assert len(statements) == 1
+
+
 async def test_a_rollback_forgets_the_id_of_a_tenant(url):
     app, _ = application(url)
     async with app:
