@@ -65,6 +65,13 @@ class Rename(NamedTuple):
             f"so {self.new!r} would get its default if it is the new name"
         )
 
+    def advice(self) -> str:
+        """Return how a follow-up or a sink can receive the stored value."""
+        return (
+            f'carry the value over with a pydantic `before` validator or msgspec.field(name="{self.old}"), '
+            "or declare the old name again and read the value from it"
+        )
+
 
 class _Object(NamedTuple):
     """A stored object with keys that its class lacks. It has a `value` if a validator may have changed its data."""
@@ -80,6 +87,11 @@ def field_lists(declared: object) -> list[list[str]]:
     return [sorted(_keys_of(node)) for node in _classes_in(node_of(declared))]
 
 
+def has_unknown_keys(declared: object, data: _Encoded) -> bool:
+    """Return whether a stored value has a key that its class lacks. Otherwise, it has no renames."""
+    return any(_objects_in(node_of(declared), data))
+
+
 def find_renames(declared: object, data: _Encoded, written_with: Collection[Set[str]] = ()) -> list[Rename]:
     """Return the fields that seem to have been renamed since a value was stored.
 
@@ -90,7 +102,7 @@ def find_renames(declared: object, data: _Encoded, written_with: Collection[Set[
     """
     node = node_of(declared)
     found: dict[Rename, None] = {}
-    own: _OwnKeys | None = None
+    added: _AddedKeys | None = None
     # An object with unknown keys was written by a class that has changed since.
     changed = Counter(map(frozenset, written_with)) - Counter(map(_keys_of, _classes_in(node)))
     for each in _objects_in(node, data):
@@ -103,17 +115,20 @@ def find_renames(declared: object, data: _Encoded, written_with: Collection[Set[
             declared_keys = set[str]().union(*(keys for keys in changed if keys <= each.stored.keys()))
             dropped = {key: each.stored[key] for key in each.unknown if key in declared_keys}
         else:
-            own = own or _OwnKeys(node, data)
-            dropped = {key: each.stored[key] for key in each.unknown if not own.has(each, key)}
+            added = added or _AddedKeys(node, data)
+            dropped = {key: each.stored[key] for key in each.unknown if not added.has(each, key)}
         found |= dict.fromkeys(_renames_in(each, dropped, gained, knows_writer=bool(writers)))
     return [*found]
 
 
 def _is_gained(field: TypedField, owner: _Object, writers: list[frozenset[str]]) -> bool:
-    # A dataclass that was decoded without a field reads the default from its class, and is then stored without it too.
+    """Return whether a field was added to its class after an object was stored."""
+    if field.name in owner.stored or field.is_excluded:
+        return False
+    # Any dataclass may omit a field. If it is decoded from data that lacks one, only its class has the default, and
+    # encoding it again only writes the attributes of the instance.
     may_be_omitted = field.may_be_absent or dataclasses.is_dataclass(owner.node.cls)
-    was_omitted = may_be_omitted and any(field.name in keys for keys in writers)
-    return field.name not in owner.stored and not was_omitted
+    return not (may_be_omitted and any(field.name in keys for keys in writers))
 
 
 def _renames_in(
@@ -123,8 +138,9 @@ def _renames_in(
     if defaulted and owner.value is not _NO_VALUE:
         # A validator that has not set every field only accounts for the values that it has carried over unchanged.
         for field in gained:
-            may_be_set = field not in defaulted or field.default is UNKNOWN
-            if may_be_set and (key := _source_of(field, owner.value, dropped)):
+            # A fixed default that equals a dropped value is a coincidence, but a generated one cannot be.
+            has_fixed_default = field in defaulted and field.default is not UNKNOWN
+            if not has_fixed_default and (key := _source_of(field, owner.value, dropped)):
                 del dropped[key]
     for field in defaulted:
         is_certain = knows_writer or not field.may_be_absent
@@ -178,27 +194,27 @@ def _decoded(node: Node, data: _Encoded) -> Any:
         return _NO_VALUE
 
 
-class _OwnKeys:
-    """The keys that the current type writes although they are not its fields, because a serializer adds them."""
+class _AddedKeys:
+    """The keys that serializers add when a stored value is decoded and encoded again. These are not dropped fields."""
 
     def __init__(self, node: Node, data: _Encoded) -> None:
         value = _decoded(node, data)
-        self._stored = {(owner, key) for owner, key, _ in self._written(node, value, stored=True)}
+        self._when_stored = {(cls, key) for cls, key, _ in _added_to(node, value, stored=True)}
         # Older data is the output of all serializers. They may also keep an old name for callers, so compare values.
-        self._sent = {*self._written(node, value, stored=False)}
-
-    @staticmethod
-    def _written(node: Node, value: object, *, stored: bool) -> Iterator[tuple[type, str, bytes]]:
-        with contextlib.suppress(Exception):  # a serializer may raise anything
-            encoded = plan_of(node.declared, reveal=True, stored=stored).encode(value)
-            data = encoded if isinstance(encoded, bytes) else b"".join(encoded)
-            for each in _objects_in(node, data):
-                yield from ((each.node.cls, key, bytes(each.stored[key])) for key in each.unknown)
+        self._when_sent = {*_added_to(node, value, stored=False)}
 
     def has(self, owner: _Object, key: str) -> bool:
-        """Return whether the current type could have written a key of a stored object."""
+        """Return whether a serializer could have added a key to a stored object."""
         cls = owner.node.cls
-        return (cls, key) in self._stored or (cls, key, bytes(owner.stored[key])) in self._sent
+        return (cls, key) in self._when_stored or (cls, key, bytes(owner.stored[key])) in self._when_sent
+
+
+def _added_to(node: Node, value: object, *, stored: bool) -> Iterator[tuple[type, str, bytes]]:
+    """Encode a value, and yield the class, the key and the data of each entry that is not a field."""
+    with contextlib.suppress(Exception):  # a serializer may raise anything
+        encoded = plan_of(node.declared, reveal=True, stored=stored).encode(value)
+        for each in _objects_in(node, encoded if isinstance(encoded, bytes) else b"".join(encoded)):
+            yield from ((each.node.cls, key, bytes(each.stored[key])) for key in each.unknown)
 
 
 # ------------------------------------------------------------------------------------------------ reading data

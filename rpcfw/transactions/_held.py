@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import re
 
-from rpcfw.transactions._participant import stored_names
+from rpcfw.transactions._participant import stored_method, stored_names
 from rpcfw.transactions._store import Store, created_at_ms, fetch, has_method_column
 
 _HELD = """SELECT id, transaction_id, busy_until > 0, arguments, {method} FROM rpcfw_steps
@@ -40,8 +40,8 @@ async def held_steps(store: Store) -> list[HeldStep]:
     found = []
     query = _HELD.format(method="method" if await has_method_column(store) else "NULL")
     # The column `id` identifies the step, so it becomes `branch`. `HeldStep.id` comes from `transaction_id`.
-    for branch, stored_id, is_claimed, arguments, path in await fetch(store, query):
+    for branch, stored_id, is_claimed, arguments, column in await fetch(store, query):
         id = _CLAIM_SUFFIX.sub("", stored_id) if is_claimed else stored_id
-        method = str(path, "utf-8") if path else None
+        method = stored_method(column)[0] or None
         found.append(HeldStep(id, branch, method, created_at_ms(branch) / 1000, stored_names(arguments)))
     return found

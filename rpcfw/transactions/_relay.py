@@ -384,11 +384,14 @@ class Relay:
             messages = [plan_of(route.topic.type).decode_stored(body) for route in routes]
             versions = [await self._version_of(route) for route in routes]
             # A field is only lost if none of the routes' types has it.
-            unknown = set.intersection(*[await each.unknown_fields(body, row.sent_at) for each in versions])
+            first, *others = [await each.unknown_fields(body, row.sent_at) for each in versions]
+            unknown = sorted(set(first).intersection(*others))
             if unknown and row.notes_state != MAY_DROP:
+                rename = next(filter(None, map(first.get, unknown)), None)
+                advice = f"{rename.advice()}: {rename}" if rename else "deploy a version that has them"
                 raise ValueError(
-                    f"the topic's type lacks the fields {sorted(unknown)}; deploy a version that has them, or run "
-                    f"`rpcfw transactions outbox retry {row.id} --drop-unknown-fields`"
+                    f"the topic's type lacks the fields {unknown}; to drop them, run "
+                    f"`rpcfw transactions outbox retry {row.id} --drop-unknown-fields`; otherwise, {advice}"
                 )
         except Exception:
             if self.term is not None:

@@ -11,6 +11,7 @@ To avoid a migration, format 1 keeps some records in the tables of others:
 | A message's trace and finished sinks | The row of `rpcfw_steps` with its ID |
 | The user who chose an inbox message's ID, and the digest of its arguments | `metadata` of its row in `rpcfw_steps` |
 | The tenant that received a message ID in `is_new` | `arguments` of its row in `rpcfw_steps` |
+| The fields of a step's arguments and result | The second line of `method` in its row of `rpcfw_steps` |
 | The attempt that holds an external step | A suffix of `transaction_id` in its row of `rpcfw_steps` |
 | The fields of a topic's types | Rows of `rpcfw_steps` with the state `type` |
 | A parked message | A row of `rpcfw_outbox` whose `application` starts with a tab |

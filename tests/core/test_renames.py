@@ -230,6 +230,13 @@ def test_an_extra_field_is_only_renamed_if_it_was_declared():
     assert renames(Line, STORED, [{"sku", "count"}]) == [("count", "units")]
 
 
+def test_an_excluded_field_is_never_gained():
+    class Line(model(sku="")):
+        units: int = pydantic.Field(1, exclude=True)
+
+    assert renames(Line, STORED) == renames(Line, STORED, [{"sku", "count"}]) == []
+
+
 def test_field_lists_cover_every_class():
     assert field_lists(dict[str, int]) == []
     assert field_lists(list[Cat | Dog]) == [["kind", "units"], ["count", "kind"]]

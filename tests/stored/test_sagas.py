@@ -41,7 +41,9 @@ STEPS = """INSERT INTO rpcfw_steps (id, format, transaction_id, state, busy_unti
 ('0cf2f641cfa7e76f66d4d56167e645607894bdfd003a1cacea0530792b9c64a7', 1, 'of no tenant', 'done', 0,
     X'90', NULL, NULL),
 ('01a2e61ceac6bed61808516938e0d7c4', 1, 'order', 'done', 0,
-    X'81A563656E74731E', NULL, X'53686F702F686F6C64')"""
+    X'81A563656E74731E', NULL, X'53686F702F686F6C64'),
+('01a2e61ceac6bed61808516938e0d7c5', 1, 'with fields', 'done', 0,
+    X'81A563656E74731E', NULL, X'53686F702F686F6C640A7B2272657475726E223A205B5B2263656E7473225D5D7D')"""
 
 
 async def test_the_origins_tenants_and_methods_of_steps_are_read(tmp_path: Path) -> None:
@@ -49,7 +51,7 @@ async def test_the_origins_tenants_and_methods_of_steps_are_read(tmp_path: Path)
         async with app.transactions.begin() as db:
             await db.execute(text(STEPS))
             await db.execute(text("UPDATE rpcfw_steps SET delete_at = 9e15 WHERE method IS NULL"))
-        assert [step.method for step in await held_steps(app.store)] == ["Shop/hold"]
+        assert [step.method for step in await held_steps(app.store)] == ["Shop/hold"] * 2
 
         # Each message was a deposit of 5.
         await rpcfw.with_options(app.stub, metadata={"message-id": "without digest"}).deposit(7)

@@ -1,10 +1,12 @@
 """A follow-up or a message waits instead of receiving the default of a renamed field."""
 
 import asyncio
+from typing import NotRequired
 
 import msgspec
 import pydantic
 import pytest
+from typing_extensions import TypedDict
 
 import rpcfw
 from rpcfw import transactions as tx
@@ -74,7 +76,7 @@ async def test_a_compensation_waits_until_it_can_get_the_stored_value(file, tmp_
     async with App(file, tmp_path, stock(*types, received.append), retry_s=0.01) as app:
         error = (await app.wait("order")).error
     assert "'count' and without 'units'" in error
-    assert "declare the old name again" in error
+    assert "declare the old name again and read the value from it" in error
     await command("resume", "order", "-d", file)
     async with App(file, tmp_path, stock(type(expected), type(expected), received.append)) as app:
         await app.transactions.wait_idle(60)
@@ -99,15 +101,59 @@ async def test_a_compensation_ignores_a_rename_in_an_argument_that_it_does_not_t
     assert received == [Old(count=5)]
 
 
-async def leave_waiting(file, cls):
+def model(extra="ignore", **fields):
+    return pydantic.create_model("Line", __config__={"extra": extra}, **fields)
+
+
+def sparse(*fields):
+    return msgspec.defstruct("Line", fields, omit_defaults=True)
+
+
+UNSET = ("note", int | msgspec.UnsetType, msgspec.UNSET)
+EXCLUDED = (int, pydantic.Field(0, exclude=True))
+REMOVALS = {
+    "NotRequired": (
+        TypedDict("Line", {"count": int, "note": NotRequired[int]}),
+        TypedDict("Line", {"note": NotRequired[int]}),
+    ),
+    "UNSET": (msgspec.defstruct("Line", [("count", int), UNSET]), msgspec.defstruct("Line", [UNSET])),
+    "omit_defaults": (sparse(("count", int), ("note", int, 0)), sparse(("note", int, 0))),
+    "exclude": (model(count=(int, 1), note=EXCLUDED), model(note=EXCLUDED)),
+}
+SUBTLE_RENAMES = {
+    "extra": (model("allow", count=(int, 1)), model("allow", units=(int, 1))),
+    "other type": (sparse(("count", int, 1)), sparse(("units", str, ""))),
+}
+
+
+@pytest.mark.parametrize("name", [*REMOVALS, *SUBTLE_RENAMES])
+async def test_the_stored_fields_of_a_step_distinguish_a_removal_from_a_rename(file, tmp_path, name):
+    (old, new), received = (REMOVALS | SUBTLE_RENAMES)[name], []
+    async with App(file, tmp_path, stock(old, old, fail)) as app, app.aborted(id="order"):
+        await app.stub.take(old(count=5), old(count=5))
+    async with App(file, tmp_path, stock(new, new, received.append), retry_s=0.01) as app:
+        error = (await app.wait("order")).error
+    assert received == ([(new(), new())] if name in REMOVALS else [])
+    assert ("'count' and without 'units'" in error) == (name in SUBTLE_RENAMES)
+
+
+@pytest.mark.parametrize(("old", "new"), SUBTLE_RENAMES.values(), ids=SUBTLE_RENAMES)
+async def test_the_recorded_types_of_a_topic_reveal_a_rename(file, old, new):
+    await leave_waiting(file, new, old)
+
+
+async def leave_waiting(file, cls, old=Old):
     """Store a message with the old name, start a version with `cls`, and return the message's error."""
-    async with application(file, tx.Topic("sold", Old), print):
+    async with application(file, tx.Topic("sold", old), print):
         await asyncio.sleep(0.002)  # types and messages have timestamps in milliseconds
     async with sender(file) as web:
-        await send(web, Old(count=5), topic=tx.Topic("sold", Old))
+        await send(web, old(count=5), topic=tx.Topic("sold", old))
     async with application(file, tx.Topic("sold", cls), fail) as app:
         error = await error_of(app)
     assert "lacks the fields ['count']" in error
+    assert "'count' and without 'units'" in error
+    assert "`before` validator" in error
+    assert "declare the old name again and read the value from it" in error
     return error
 
 
