@@ -11,6 +11,7 @@ To avoid a migration, format 1 keeps some records in the tables of others:
 | A message's trace and finished sinks | The row of `rpcfw_steps` with its ID |
 | The user who chose an inbox message's ID, and the digest of its arguments | `metadata` of its row in `rpcfw_steps` |
 | The tenant that received a message ID in `is_new` | `arguments` of its row in `rpcfw_steps` |
+| The fields of a step's arguments and result | The second line of `method` in its row of `rpcfw_steps` |
 | The attempt that holds an external step | A suffix of `transaction_id` in its row of `rpcfw_steps` |
 | The fields of a topic's types | Rows of `rpcfw_steps` with the state `type` |
 | A parked message | A row of `rpcfw_outbox` whose `application` starts with a tab |
@@ -120,6 +121,8 @@ class ExtendedStore(Store, Protocol):
 
     _location: str
     """The names of the database and its schema, which distinguish it from a copy."""
+    _prefix: str | None
+    """The text before the names of the library's tables, such as "public."."""
 
     def _reserve(self, idle_s: float) -> ExtendedStore:
         """Return a store with its own pool, whose transactions the database ends after `idle_s` idle seconds."""
@@ -290,9 +293,10 @@ async def has_method_column(store: Store | Reserved) -> bool:
     return not is_missing
 
 
-def method_migration(store: Store | Reserved) -> str:
+def method_migration(store: Store) -> str:
     """Return the statement that adds the column `method`. It rewrites no rows, and other processes can ignore it."""
-    return f"ALTER TABLE rpcfw_steps ADD COLUMN method {_BYTES[store.dialect]}"
+    prefix = store._prefix if is_extended(store) else None
+    return f"ALTER TABLE {prefix or ''}rpcfw_steps ADD COLUMN method {_BYTES[store.dialect]}"
 
 
 def insert(

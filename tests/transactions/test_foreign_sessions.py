@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import sqlite3
+import subprocess
+import sys
 
 import pytest
 from sqlalchemy import NullPool, create_engine, event, make_url, text
@@ -185,6 +187,51 @@ async def test_another_spelling_of_the_database_is_accepted(url):
     assert sorted(received) == [1, 2]
 
 
+FIRST_SENDS = """
+from gevent import monkey; monkey.patch_all()
+import sys, gevent, sqlalchemy.orm
+from rpcfw import transactions as tx
+from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+
+app = tx.Transactions("shop", SqlAlchemyStore(sys.argv[1]))
+engine = sqlalchemy.create_engine(sys.argv[1].replace("://", "+psycopg://") + "&application_name=web")
+
+def send():
+    with sqlalchemy.orm.Session(engine) as db, db.begin():
+        app.send_sync(db, tx.Topic("sold", int), 1)
+
+gevent.joinall([gevent.spawn(send) for _ in range(4)], raise_error=True)
+engine.dispose()
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("url", ["postgresql"], indirect=True)
+async def test_greenlets_compare_their_databases_concurrently(url):
+    app, received = application(url)
+    async with app:
+        await asyncio.to_thread(
+            subprocess.run, [sys.executable, "-c", FIRST_SENDS, url], check=True, timeout=60
+        )
+        await app.wait_idle(60)
+    assert received == [1] * 4
+
+
+async def test_a_sqlite_connection_is_only_tested_for_autocommit_once(file):
+    app, _ = application(with_tables(file))
+    engine, statements = create_engine(file), []
+    event.listen(engine, "before_cursor_execute", lambda _, __, sql, *___: statements.append(sql.split()[0]))
+    for _ in range(2):
+        with Session(engine) as db:
+            app.send_sync(db, SOLD, 1)
+    assert statements == ["DELETE", "INSERT", "INSERT"]
+    with Session(engine) as db:
+        assert db.scalar(text("SELECT count(*) FROM rpcfw_outbox")) == 0
+    with pytest.raises(ValueError, match="without AUTOCOMMIT"):
+        send_sync(app, engine.execution_options(isolation_level="AUTOCOMMIT"))
+    engine.dispose()
+
+
 def test_an_unstarted_store_accepts_a_creator_whose_session_has_locked_the_file(file):
     path = make_url(with_tables(file)).database
     app, _ = application(f"sqlite:///file:{path}?uri=true")
@@ -260,6 +307,70 @@ async def test_tenants_on_the_search_path_that_share_the_tables_have_their_own_m
                 await db.execute(text(f"{select} {schema}"))
                 seen.append(await app.is_new(db, "1"))
     assert seen == [True, True, False]
+
+
+async def is_new_with(app, engine, schema_map, selected=None):
+    async with AsyncSession(engine.execution_options(schema_translate_map=schema_map)) as db, db.begin():
+        if selected:
+            await db.execute(text(f"CREATE SCHEMA IF NOT EXISTS {selected}"))
+            await db.execute(text(f"{'USE' if engine.name == 'mysql' else 'SET search_path TO'} {selected}"))
+        return await app.is_new(db, "1")
+
+
+@on_servers
+async def test_a_map_that_selects_the_same_schemas_is_the_same_tenant(url):
+    engine = async_engine(url)
+    app, _ = application(url)
+    async with app:
+        assert await is_new_with(app, engine, {})
+        assert not await is_new_with(
+            app, engine, {None: engine.dialect.default_schema_name, "audit": "audit"}
+        )
+        assert await is_new_with(app, engine, {}, "same_north")
+        assert not await is_new_with(app, engine, {None: "same_north"})
+
+
+async def test_an_entry_of_the_map_of_the_store_selects_no_tenant(url):
+    seen = []
+    for shared in ({}, {"audit": "audit_v2"}):
+        engine = async_engine(url, execution_options={"schema_translate_map": shared})
+        async with application(engine)[0] as app:
+            seen.append(await is_new_with(app, engine, {**shared, "tenant": "north"}))
+    assert seen == [True, False]
+
+
+@on_servers
+async def test_a_store_with_a_mapped_schema_distinguishes_tenants_on_the_search_path(url):
+    with sync_engine(url).begin() as connection:
+        connection.execute(text("CREATE SCHEMA library"))
+    mapped = {None: "library"}
+    engine = async_engine(url, execution_options={"schema_translate_map": mapped})
+    async with application(engine)[0] as app:
+        for expected in (True, False):
+            for schema in ("mapped_north", "mapped_south", None):
+                assert await is_new_with(app, engine, mapped, schema) == expected
+
+
+@pytest.mark.parametrize(
+    "url", ["sqlite", pytest.param("postgresql", marks=pytest.mark.integration)], indirect=True
+)
+async def test_only_one_consumer_without_a_tenant_processes_the_id_of_a_tenant(url):
+    app, _ = application(url)
+    async with app:
+        await is_new(app, "north")
+        assert sum(await asyncio.gather(*(is_new(app, "") for _ in range(4)))) == 1
+
+
+async def test_a_duplicate_needs_one_statement_on_sqlite(file):
+    app, _ = application(with_tables(file))
+    statements = []
+    await is_new(app, "")
+    event.listen(
+        app._store.engine.sync_engine, "before_cursor_execute", lambda *each: statements.append(each)
+    )
+    assert not await is_new(app, "")
+    await app._store.close()
+    assert len(statements) == 1
 
 
 async def test_a_rollback_forgets_the_id_of_a_tenant(url):
