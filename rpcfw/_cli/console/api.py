@@ -16,16 +16,15 @@ from rpcfw._cli.console.effects import new_dangers, roles, uncapped_canary_warni
 from rpcfw._cli.console.fleet import Fleet
 from rpcfw._cli.console.forms import arguments_of, documentation
 from rpcfw._cli.console.rules import RuleSources
+from rpcfw._cli.console.shares import ShareTable, compare_shares
 from rpcfw._cli.console.timeline import Timeline
 from rpcfw._cli.output import describe_error, say, to_json
 from rpcfw._cli.targets import retry_if_replicated
 from rpcfw._cli.values import parse_json
 from rpcfw._core.runtime.notifier import Notifier
-from rpcfw._core.text.addresses import as_url
-from rpcfw.config.rules.document import validated
-from rpcfw.config.rules.editing import list_rules
-from rpcfw.config.rules.matching import RuleKey, selects
-from rpcfw.config.rules.model import Rules
+from rpcfw.config.rules.document import normalized
+from rpcfw.config.rules.matching import RuleKey
+from rpcfw.config.rules.model import METHOD_RULES, Rules
 from rpcfw.config.source import ConfigError
 from rpcfw.errors import Code, RpcError
 from rpcfw.generic import GenericError, generic_stub, schema_from
@@ -104,34 +103,23 @@ class Console:
         return [{"source": name, **msgspec.structs.asdict(change)} for name, change in changes]
 
     async def preview(self, target: str, kind: str, key: str | None, value: str) -> dict[str, Any]:
-        """Validate a rule without saving it, and return its stored form, the selected instances and a warning."""
+        """Validate a rule without saving it, and return its stored form, the instances' shares and a warning."""
         with _rejecting_input():
             # This method requires no token, so it limits the input that it parses.
             if len(target) + len(kind) + len(key or "") > _MAX_NAME_CHARS or len(value) > _MAX_SHOWN_CHARS:
                 raise ValueError("the rule is too large to preview")
-            written = parse_json(value) if key is None else {_rule_key(kind, key): parse_json(value)}
-            document = {"rpcfw": {"rules": {"services": {target: {kind: written}}}}}
-            # `validated` only uses the source's name, as a label for the document.
-            rules = validated(document, self._require_sources().last_source)
-        table = rules.services[target]
-        service = target.removeprefix("/").partition("/")[0]
-        selector = table.canary or table.route.get(key or "")
-        addresses = {*table.weight, *table.disabled}
-        listed = [entry.registration for entry in self._entries if entry.registration.service == service]
-        found = [each.endpoint.address for each in listed if not selector or selects(selector, each)]
-        canary_warning = (
-            uncapped_canary_warning(target, self._rules.combined.rules, rules, self._entries)
-            if table.canary
-            else ""
-        )
+            rule = self._rules.spelled(target, kind, key)
+            stored = self._validated(rule, value)
+            before = self._rules.combined.rules
+            after = self._rules.after(rule, parse_json(value))
+        shares: list[ShareTable] = []
+        if kind not in METHOD_RULES:
+            shares = compare_shares(rule[0], before, after, self._entries)
         return {
-            "rule": self._rules.spelled(target, kind, key),
-            "value": next((to_json(rule.value) for rule in list_rules(rules)), "null"),
-            "selected": [address for address in found if not addresses or address in addresses],
-            "total": len(listed),
-            "warning": "; ".join(
-                filter(None, [canary_warning, *self._fleet.warnings(rules, self._entries).values()])
-            ),
+            "rule": rule,
+            "value": to_json(stored),
+            "shares": [dataclasses.asdict(table) for table in shares],
+            "warning": "; ".join(self._warnings(rule, before, after)),
         }
 
     async def unlock(self) -> None:
@@ -161,16 +149,23 @@ class Console:
                 async for item in items:
                     yield _shown(to_json(item))
 
-    async def dangers(self, target: str, kind: str, key: str | None, value: str | None) -> list[str]:
-        """Return the reasons to ask the user before an `edit` with these arguments. Nothing is saved."""
+    async def dangers(
+        self, target: str, kind: str, key: str | None, value: str | None, is_from_form: bool = False
+    ) -> list[str]:
+        """Return the reasons to ask the user before an `edit` with these arguments. Nothing is saved.
+
+        A rule from the form must be valid by itself, and may deliberately send more calls to a canary.
+        """
         await self.unlock()
         rule = self._rules.spelled(target, kind, key)
         with _rejecting_input():
+            if is_from_form and value is not None:
+                self._validated(rule, value)
             # Wait for an edit in progress. If that edit disables one of two instances, disabling the other one
             # becomes dangerous.
             async with self._editing:
                 after = self._require_sources().after(rule, _new_value(value))
-        return new_dangers(rule[0], self._rules.combined.rules, after, self._entries)
+        return new_dangers(rule[0], self._rules.combined.rules, after, self._entries, is_from_form)
 
     async def edit(
         self, target: str, kind: str, key: str | None, value: str | None, expected: str = "", author: str = ""
@@ -207,15 +202,24 @@ class Console:
             )
         return self._rules
 
+    def _validated(self, rule: RuleKey, value: str) -> Any:
+        """Return the value that would be stored for a rule. Raises ValueError or ConfigError if it is invalid."""
+        stored = normalized(rule, parse_json(value), self._require_sources().last_source)
+        return next(iter(stored.values()), None)
+
     def _edited(self, rule: RuleKey, before: Rules, action: str, warning: str = "") -> str | None:
         say(f"{action} ({' '.join(filter(None, rule))})")
         self._publish()
-        rules = self._rules.combined.rules
+        effects = self._warnings(rule, before, self._rules.combined.rules)
+        return "; ".join(filter(None, [warning, *effects])) or None
+
+    def _warnings(self, rule: RuleKey, before: Rules, after: Rules) -> list[str]:
+        """Return the warnings about a change of one rule."""
         # After a canary is rolled back to 0%, a route may still send it calls that have certain metadata.
-        # Warn of these calls once, after the edit. The page's permanent warnings omit them.
-        effect = self._fleet.warnings(rules, self._entries, include_tagged_calls=True).get(rule)
-        canary_warning = uncapped_canary_warning(rule[0], before, rules, self._entries)
-        return "; ".join(filter(None, [warning, effect, canary_warning])) or None
+        # Warn of these calls only with the change. The page's permanent warnings omit them.
+        effect = self._fleet.warnings(after, self._entries, include_tagged_calls=True).get(rule)
+        canary_warning = uncapped_canary_warning(rule[0], before, after, self._entries)
+        return [each for each in (effect, canary_warning) if each]
 
     def _connect(self, service: str, address: str) -> rpcfw.Client:
         """Return a client for an instance that the registry lists. Without an address, prefer a healthy one."""
@@ -256,11 +260,6 @@ def _rejecting_input() -> Iterator[None]:
         yield
     except (ValueError, ConfigError) as error:
         raise RpcError(Code.INVALID_ARGUMENT, str(error)) from None
-
-
-def _rule_key(kind: str, key: str) -> str:
-    """Return a route's name unchanged, and an instance's address as a URL."""
-    return key if kind == "route" else as_url(key)
 
 
 def _new_value(text: str | None) -> Any:

@@ -8,14 +8,16 @@ turns the rules into filters. A filter that would leave no instance is *ignored*
 
 The page's Drain and Undo buttons ask for confirmation if calls outside a canary's share would reach it, if calls
 would fall back to drained instances, or if no instance would be left. Remove always asks, and gives the same
-warnings. Roll back never asks.
+warnings. Save rule asks only if a filter would leave no instance, because a rule may be meant to send more calls to a
+canary. Roll back never asks.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Sequence
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcfw._cli.call.inventory import SERVING, UNKNOWN, InventoryEntry
 from rpcfw._core.metadata import grouped
@@ -23,24 +25,31 @@ from rpcfw.config.rules.matching import RuleKey, selects
 from rpcfw.config.rules.model import Canary, Rules, TargetRules
 from rpcfw.config.rules.routing import Routing, _Plan
 
-_ANY_METHOD = "_"
+ANY_METHOD = "_"
 """The method name of a sample call that is not meant to match a route by its method."""
-_DRAWS = (0, 100 - 1e-9)
-"""The lowest and highest random number of a call. A call goes to a canary if its number is below the percentage."""
 
 
-class _DryRun:
+class CallSample(NamedTuple):
+    """The parts of a call that routing rules can match."""
+
+    method: str = ANY_METHOD
+    metadata: tuple[tuple[str, str], ...] = ()
+
+
+class DryRun:
     """Routes sample calls with the registrations of a service in place of a client's nodes."""
 
     def __init__(self, service: str, table: TargetRules, entries: Sequence[InventoryEntry]) -> None:
         self._service = service
-        self._table = table
+        self.table = table
         self._known: list[Any] = [each.registration for each in entries]
         self.live: list[Any] = [each.registration for each in entries if each.health in (SERVING, UNKNOWN)]
         self.routing = Routing(service, table, balancer=None)
 
-    def plan(self, call: Any) -> _Plan:
+    def plan(self, sample: CallSample, draw: float) -> _Plan:
         """Return the live instances that may receive a call, and the filters that were applied or ignored."""
+        method = SimpleNamespace(service=self._service, name=sample.method)
+        call: Any = SimpleNamespace(method=method, metadata=dict(sample.metadata), draw=draw)
         return self.routing._plan(self.live, self._known, call, is_usable=lambda *_: True)
 
     def rules_behind(self, filter_name: str) -> list[RuleKey]:
@@ -49,9 +58,9 @@ class _DryRun:
         addresses = [each.endpoint.address for each in self.live]
         keys: list[str | None] = [None]
         if kind == "disabled":
-            keys = [each for each in addresses if self._table.disabled.get(each)]
+            keys = [each for each in addresses if self.table.disabled.get(each)]
         elif kind == "weight":
-            keys = [each for each in addresses if self._table.weight.get(each) == 0]
+            keys = [each for each in addresses if self.table.weight.get(each) == 0]
         elif kind == "route":
             keys = [route]
         return [(self._service, kind, key) for key in keys]
@@ -75,40 +84,38 @@ def _drained(table: TargetRules) -> set[str]:
     return disabled | {address for address, weight in table.weight.items() if not weight}
 
 
-def new_dangers(service: str, before: Rules, after: Rules, entries: Sequence[InventoryEntry]) -> list[str]:
+def new_dangers(
+    service: str, before: Rules, after: Rules, entries: Sequence[InventoryEntry], is_from_form: bool
+) -> list[str]:
     """Return warnings if a change would give a canary more than its share, or leave calls without an instance."""
     old = before.services.get(service, TargetRules())
     new = after.services.get(service, TargetRules())
     own = [entry for entry in entries if entry.registration.service == service]
+    old_run, new_run = DryRun(service, old, own), DryRun(service, new, own)
     # The change could exclude any instance, so sample the tags of all instances.
-    calls = list(_samples(service, old, [entry.registration for entry in own]))
-    dangers_before = _dangers(service, old, old.canary, own, calls)
-    # Compare with the old canary here too, so that raising its share or removing its rule counts as a danger.
-    dangers_after = _dangers(service, new, old.canary, own, calls)
-    by_call = zip(dangers_before, dangers_after, strict=True)
-    return sorted({danger for previous, danger in by_call if danger and danger != previous})
+    calls = samples([old, new], [entry.registration for entry in own])
+    # For a button, raising the old canary's share or removing its rule counts as a danger.
+    limit = None if is_from_form else old.canary
+    found: set[str] = set()
+    for call, (draw, _) in itertools.product(calls, canary_ranges([old, new])):
+        danger = _danger(new_run, call, draw, limit)
+        if danger and danger != _danger(old_run, call, draw, limit):
+            found.add(danger)
+    return sorted(found)
 
 
-def _dangers(
-    service: str,
-    table: TargetRules,
-    canary: Canary | None,
-    entries: Sequence[InventoryEntry],
-    calls: Sequence[Any],
-) -> Iterator[str]:
-    """Yield what is wrong with the destination of each call, or "" if nothing is."""
-    dry_run = _DryRun(service, table, entries)
-    drained = _drained(table)
-    for call in calls:
-        plan = dry_run.plan(call)
-        if not dry_run.live or any(rule.is_forced for rule in plan.ignored):
-            yield "No permitted instance would be left, so calls would fail."
-        elif any(node.endpoint.address in drained for node in plan.nodes):
-            yield "No instance would be left, so calls would fall back to drained instances."
-        elif canary and call.draw >= canary.percent and any(selects(canary, node) for node in plan.nodes):
-            yield _beyond_share(canary)
-        else:
-            yield ""
+def _danger(dry_run: DryRun, call: CallSample, draw: float, limit: Canary | None) -> str:
+    """Return what is wrong with the destination of a call, or "". The canary `limit` must keep to its share."""
+    plan = dry_run.plan(call, draw)
+    if not dry_run.live or any(rule.is_forced for rule in plan.ignored):
+        return "No permitted instance would be left, so calls would fail."
+    if any(rule in dry_run.routing._enabled for rule in plan.ignored):
+        return "No instance would be left, so calls would fall back to drained instances."
+    if limit and draw >= limit.percent and any(selects(limit, node) for node in plan.nodes):
+        return _beyond_share(limit)
+    if dry_run.table.canary and any(rule in dry_run.routing._stable for rule in plan.ignored):
+        return _beyond_share(dry_run.table.canary)
+    return ""
 
 
 def _beyond_share(canary: Canary) -> str:
@@ -124,7 +131,7 @@ def routing_warnings(
 
     Calls that only reach that canary because of their metadata are reported only with `include_tagged_calls`.
     """
-    dry_run = _DryRun(name, table, entries)
+    dry_run = DryRun(name, table, entries)
     if not dry_run.live:
         return
     routing = dry_run.routing
@@ -132,8 +139,9 @@ def routing_warnings(
     # its share. If one of these filters leaves no instance, calls fail or reach the instances that it should exclude.
     excluding = routing._exclusions + routing._stable
     # `routing.excludes` tests whether one instance is drained or belongs to a rolled-back canary.
-    for call in _samples(name, table, [*filter(routing.excludes, dry_run.live)]):
-        plan = dry_run.plan(call)
+    calls = samples([table], [*filter(routing.excludes, dry_run.live)])
+    for call, (draw, _) in itertools.product(calls, canary_ranges([table])):
+        plan = dry_run.plan(call, draw)
         applied = [each for each, _, _ in plan.applied]
         if failed := [each for each in plan.ignored if each.is_forced or each in excluding]:
             effect = "fail" if any(each.is_forced for each in failed) else "fall back to excluded ones"
@@ -144,16 +152,28 @@ def routing_warnings(
             yield (name, "canary", None), f"{applied[-1].name} still sends calls to the canary"
 
 
-def _samples(service: str, table: TargetRules, excluded: Sequence[Any]) -> Iterator[Any]:
-    """Yield calls for both sides of the canary, for each route, and for the tags of excluded instances."""
-    calls = [(name, each.metadata) for each in table.route.values() for name in each.methods or [_ANY_METHOD]]
-    if key := table.by_tag:
-        calls += [
-            (_ANY_METHOD, {key: tag}) for tag in {each.endpoint.labels.get(key, "") for each in excluded}
-        ]
-    for name, metadata in [*calls, (_ANY_METHOD, {})]:
-        method = SimpleNamespace(service=service, name=name.replace("/", ".").rpartition(".")[2])
-        yield from (SimpleNamespace(method=method, metadata=metadata, draw=draw) for draw in _DRAWS)
+def samples(tables: Sequence[TargetRules], instances: Sequence[Any]) -> list[CallSample]:
+    """Return a call for each route and for each tag of `instances`, followed by an ordinary call."""
+    calls: set[CallSample] = set()
+    for table in tables:
+        for route in table.route.values():
+            metadata = tuple(sorted(route.metadata.items()))
+            for name in route.methods or [ANY_METHOD]:
+                calls.add(CallSample(name.replace("/", ".").rpartition(".")[2], metadata))
+        if key := table.by_tag:
+            tags = filter(None, (each.endpoint.labels.get(key) for each in instances))
+            calls.update(CallSample(metadata=((key, tag),)) for tag in tags)
+    ordinary = CallSample()
+    return [*sorted(calls - {ordinary}), ordinary]
+
+
+def canary_ranges(tables: Sequence[TargetRules]) -> list[tuple[float, float]]:
+    """Split the range of a call's random number, its draw, into the parts that each canary treats alike.
+
+    A call goes to a canary if its draw is below the percentage.
+    """
+    percentages = {table.canary.percent for table in tables if table.canary}
+    return list(itertools.pairwise(sorted({0.0, *percentages, 100.0})))
 
 
 def uncapped_canary_warning(

@@ -104,7 +104,7 @@ async def test_rules_without_effect_are_reported(tmp_path, quick):
         assert "version 9" in state["rules"]["details"][0]["warning"]
         assert "no such method" in state["rules"]["details"][1]["warning"]
         drain = {"target": "shop.Orders", "kind": "disabled", "key": server.endpoint.address, "value": "true"}
-        assert (await post(web, "preview", **drain))["selected"] == [server.endpoint.address]
+        assert "leave no serving instance" in (await post(web, "preview", **drain))["warning"]
         assert "leave no serving instance" in await post(web, "edit", **drain)
 
 
@@ -238,7 +238,7 @@ async def test_a_bad_canary_is_found_and_rolled_back_with_one_click(tmp_path):
         await page.press("Enter", '[data-key="shop.Orders"] a')
         await page.press("Enter", '[data-key="1.1"] button')
         await page.type("[name=percent]", "50")
-        await page.shows(f"Selects 1 of 3 instances {bad}", ".preview")
+        await page.shows(f"{bad} 1.1\t33.3%\t50%", ".preview")
         await page.press("Enter")
         await page.shows("Saved", "form.card")
         await page.type("[name=percent]", "75")

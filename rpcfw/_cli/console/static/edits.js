@@ -3,6 +3,7 @@
 import { lockReason, request } from "./api.js";
 import { h, patch } from "./dom.js";
 
+const DEFAULT_WEIGHT = 100;
 export const NO_SOURCE = "To see and edit traffic rules, start the console with --rules SOURCE.";
 
 export function rulesOf({ rules }) {
@@ -37,14 +38,16 @@ export function edit({ target, kind, key }, value, old) {
   return request("edit", { target, kind, key, value, expected: old?.value ?? "null", author: localStorage.author });
 }
 
-const dangersOf = ({ target, kind, key }, value) => request("dangers", { target, kind, key, value });
+const dangersOf = ({ target, kind, key }, value, is_from_form = false) =>
+  request("dangers", { target, kind, key, value, is_from_form });
+export const isRepeatedClick = (event) => event.detail > 1;
 const show = (tone, text) => patch(document.querySelector("#outcome"), h(`strong.${tone}`, {}, text));
 
 /** Return a button that requires the admin token, and shows the error if `run` fails. */
 export function action(state, label, run, selector = "button") {
   const title = state.rules ? lockReason(state) : NO_SOURCE;
   async function onclick(event) {
-    if (event.detail > 1) return; // the second click of a double click could revert the first
+    if (isRepeatedClick(event)) return; // the second click of a double click could revert the first
     try {
       await run();
     } catch (error) {
@@ -66,7 +69,9 @@ function confirmed(verb, what, dangers) {
   const dialog = document.querySelector("#confirm");
   const title = h("h2", { id: "confirm-title" }, `${verb} ${what}?`);
   const cancel = h("button", { autofocus: true, onclick: () => dialog.close() }, "Cancel");
-  const proceed = h("button.bad", { onclick: () => dialog.close("yes") }, dangers.length ? `${verb} anyway` : verb);
+  // The dialog can open under the pointer, between the two clicks of a double click.
+  const onclick = (event) => isRepeatedClick(event) || dialog.close("yes");
+  const proceed = h("button.bad", { onclick }, dangers.length ? `${verb} anyway` : verb);
   const notice = h("p.notice.bad", {}, dangers.join("\n"));
   dialog.replaceChildren(h("div.stack", {}, title, notice, h("div.row", {}, cancel, proceed)));
   dialog.returnValue = "";
@@ -79,19 +84,36 @@ function confirmed(verb, what, dangers) {
   });
 }
 
-export function drainButton(state, target, key) {
-  const rule = { target, kind: "disabled", key };
-  const old = current(state, rule);
-  function button(verb, done, value) {
+/** Return whether to save a rule from the form. Ask first if it would leave calls without an instance. */
+export async function maySave(rule, value) {
+  const dangers = await dangersOf(rule, value, true);
+  return !dangers.length || confirmed("Save", `the ${rule.kind} rule of ${rule.target}`, dangers);
+}
+
+/** Return the button that drains an instance, or restores it if it is disabled or has a weight rule of 0. */
+export function drainButton(state, target, { address: key, weight }) {
+  const disabled = { target, kind: "disabled", key };
+  function button(verb, done, changes) {
     return action(state, verb, async () => {
-      const dangers = await dangersOf(rule, value);
-      if (dangers.length && !(await confirmed(verb, key, dangers))) return;
-      await report(`${done} ${key}`, edit(rule, value, old));
+      for (const [rule, value] of changes) {
+        const dangers = await dangersOf(rule, value);
+        if (dangers.length && !(await confirmed(verb, key, dangers))) return;
+        await report(`${done} ${key}`, edit(rule, value, current(state, rule)));
+      }
     });
   }
-  if (old?.value !== "true") return button("Drain", "Drained", "true");
-  const isOnlyInLastSource = old.sources[0] === state.rules.source;
-  return button("Restore", "Restored", isOnlyInLastSource ? null : "false");
+  function restoring(rule, drained, restored) {
+    const old = current(state, rule);
+    if (old?.value !== drained) return [];
+    // A rule from an earlier source is overridden, because edits only go to the last one.
+    const isOnlyInLastSource = old.sources[0] === state.rules.source;
+    return [[rule, isOnlyInLastSource ? null : restored]];
+  }
+  const changes = [
+    ...restoring({ target, kind: "weight", key }, "0", `${weight || DEFAULT_WEIGHT}`),
+    ...restoring(disabled, "true", "false"),
+  ];
+  return changes.length ? button("Restore", "Restored", changes) : button("Drain", "Drained", [[disabled, "true"]]);
 }
 
 /** Return the button that sets a canary to 0%, or null unless the rule is a canary that receives calls. */

@@ -1,14 +1,16 @@
 // The traffic rules, their history, and the form that sets one.
 
 import { lockReason, refreshing, request } from "./api.js";
-import { badge, empty, field, h, patch, table } from "./dom.js";
+import { badge, empty, field, h, number, patch, percent, table } from "./dom.js";
 import {
   action,
   current,
   describe,
   edit,
+  isRepeatedClick,
   isRuleOf,
   linesOf,
+  maySave,
   nameOf,
   NO_SOURCE,
   remove,
@@ -115,6 +117,31 @@ function control([name, label, type], initial) {
   ];
 }
 
+/** Return a table of the preview: each instance's share of one kind of call, now and after saving. */
+function sharesTable({ calls, rows, omitted }, instances) {
+  function row({ address, before, after }) {
+    const instance = instances.find((one) => one.address === address);
+    const name = address ? [h("code", {}, address), " ", h("span.muted", {}, instance?.version)] : "Calls that fail";
+    return h(
+      address ? "tr" : "tr.bad",
+      {},
+      h("td", {}, name),
+      h("td.number", {}, percent(before)),
+      h("td.number", {}, h(before === after ? "span" : "strong", {}, percent(after))),
+    );
+  }
+  const headings = [h("th", {}, "Instance"), h("th.number", {}, "Before"), h("th.number", {}, "After")];
+  const footer = h("td.muted", { colspan: 3 }, `and ${number(omitted)} more, whose shares change no more than these`);
+  return h(
+    "table",
+    {},
+    h("caption", {}, calls),
+    h("thead", {}, h("tr", {}, headings)),
+    h("tbody", {}, rows.map(row)),
+    omitted > 0 && h("tfoot", {}, h("tr", {}, footer)),
+  );
+}
+
 /** Return the rules of one service, or of all, and a form to set one. Updates never touch the form's fields. */
 export function rulesPanel(service) {
   let state;
@@ -123,12 +150,13 @@ export function rulesPanel(service) {
   const problem = h("p.notice.bad");
   const help = h("p.muted");
   const fields = h("div.fields");
-  const preview = h("p.notice.muted.preview");
+  const preview = h("div.stack.preview");
   const conflict = h("p.notice.warn");
   const notice = h("span.muted");
   const failure = h("p.notice.bad", { role: "alert" });
   const status = h("span", { role: "status" });
-  const save = h("button.primary", {}, "Save rule");
+  const onclick = (event) => !isRepeatedClick(event); // returning false keeps the form from being submitted
+  const save = h("button.primary", { onclick }, "Save rule");
   const targets = h("datalist", { id: "targets" });
   const addresses = h("datalist", { id: "addresses" });
   const target = h("input", {
@@ -149,23 +177,25 @@ export function rulesPanel(service) {
   const spellings = new Map();
   const chosen = () => spellings.get(nameOf(typed())) ?? typed(); // previews report the stored spelling
   const typed = () => ({ target: target.value.trim(), kind: kind.value, key: key.required ? key.value.trim() : null });
+  const instancesOf = (name) => state.services.find((one) => one.name === name)?.instances ?? [];
   const isBlank = () =>
     [...fields.querySelectorAll("input:not([type=checkbox]), [name=value], textarea")].every((one) => !one.value);
   const loadPreview = refreshing(
     "preview",
-    ({ rule: [target, kind, key], selected, total, warning }, sent) => {
+    ({ rule: [target, kind, key], shares, warning }, sent) => {
       spellings.set(nameOf(sent), { target, kind, key });
       patch(
         preview,
-        `Selects ${selected.length} of ${total} instances `,
-        selected.slice(0, 20).map((address) => badge("accent", address)),
-        selected.length > 20 && `and ${selected.length - 20} more `,
-        h("span.warn", {}, warning),
+        shares.map((one) => sharesTable(one, instancesOf(target))),
+        h("p.notice.warn", {}, warning),
       );
     },
-    (error) => patch(preview, error.message),
+    showInvalid,
   );
 
+  function showInvalid(error) {
+    patch(preview, h("p.notice.muted", {}, error.message));
+  }
   function rebase() {
     replaced = current(state, chosen());
     failure.textContent = status.textContent = "";
@@ -194,18 +224,24 @@ export function rulesPanel(service) {
   }
   async function onsubmit(event) {
     event.preventDefault();
+    if (save.ariaBusy) return;
+    save.ariaBusy = "true"; // disabling the button would take the focus from it
     status.textContent = failure.textContent = "";
     try {
       const rule = chosen();
       const value = entered();
+      const expected = replaced;
+      if (!(await maySave(rule, value))) return;
       // The next edit must expect the stored value, which has lowercase metadata names and full URLs.
       const previewing = request("preview", { ...rule, value }).catch(() => ({ value }));
-      const [warning, stored] = await Promise.all([edit(rule, value, replaced), previewing]);
+      const [warning, stored] = await Promise.all([edit(rule, value, expected), previewing]);
       if (nameOf(rule) === nameOf(chosen())) replaced = { value: stored.value };
       patch(status, h(warning ? "span.warn" : "span.good", {}, warning ? `Saved, but ${warning}` : "Saved"));
       update(state);
     } catch (error) {
       failure.textContent = error.message;
+    } finally {
+      save.ariaBusy = null;
     }
   }
   const [list, setRows] = table(
@@ -240,7 +276,7 @@ export function rulesPanel(service) {
     list.hidden = form.hidden = !state.rules;
     if (!state.rules) return;
     const now = current(state, chosen());
-    const instances = state.services.find((one) => one.name === target.value)?.instances ?? [];
+    const instances = instancesOf(target.value);
     if (isBlank() && !form.contains(document.activeElement)) replaced = now;
     const [was, is] = [replaced, now].map((rule) => describe(JSON.parse(rule?.value ?? "null")));
     const words = (text) => text.split(/,? /).sort().join(); // the order of keys does not matter
@@ -281,7 +317,7 @@ export function rulesPanel(service) {
       preview.hidden = !form.checkValidity();
       if (!preview.hidden) loadPreview({ ...typed(), value: entered() });
     } catch (error) {
-      patch(preview, error.message);
+      showInvalid(error);
     }
   }
   function setCanary(version) {

@@ -131,7 +131,7 @@ function instancesTable(page) {
     ["Labels", (one) => labelsOf(one).map((label) => badge("muted", label)), null, (one) => labelsOf(one).join()],
     ["Weight", weightCell, "number", (one) => one.weight],
     ...RATE_COLUMNS,
-    ["Actions", (one) => drainButton(page.state, page.name, one.address), "number"],
+    ["Actions", (one) => drainButton(page.state, page.name, one), "number"],
   ];
   const textOf = (one) =>
     [one.address, statusText(one), one.version, one.isCanary ? "canary" : "", ...labelsOf(one)].join(" ");
