@@ -198,7 +198,7 @@ async def test_an_incident_is_handled_on_a_phone(tmp_path, caplog):
         ({}, {**LIMITED, "disabled": {"CANARY": True}}, "remove", None),
         ({}, {"canary": {"percent": 100, "version": "1.1"}}, "drain", None),
         ({}, {**ROLLED_BACK, "force": True}, "drain", "would fail"),
-        ({}, {"disabled": {"CANARY": True}}, "drain", "fall back to drained"),
+        ({}, {"disabled": {"CANARY": True}}, "drain", "would fail"),
         ({}, {"weight": {"CANARY": 0}}, "drain", "fall back to drained"),
         ({}, ROLLED_BACK, "remove", "rolled back"),
         ({}, {**ROLLED_BACK, "disabled": {"CANARY": True}}, "remove", None),
