@@ -1,21 +1,35 @@
 """The private attributes of pydantic models survive a snapshot, and never prevent one."""
 
+import asyncio
 import collections
 import datetime
 import decimal
+import functools
 import random
 import re
 import threading
 import zoneinfo
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pydantic
 import pytest
 
+import rpcfw
+from rpcfw import raft
+from rpcfw._core.interface.dependencies import warn_once
+from rpcfw.raft.services import private_attributes
+from rpcfw.raft.services.corrections import Comparison
+from tests.raft.test_replicated_deploys import simulated
 from tests.raft.test_replicated_state import machine_of
 
 NOON = datetime.datetime(2030, 1, 1, 12, tzinfo=zoneinfo.ZoneInfo("Europe/Paris"))
+
+
+@pytest.fixture(autouse=True)
+def repeat_warnings():
+    warn_once.cache_clear()
 
 
 class Item(pydantic.BaseModel):
@@ -141,7 +155,196 @@ def test_a_value_that_cannot_be_stored_is_omitted_with_a_warning(caplog):
 
 
 @pytest.mark.parametrize("value", [3, {1}])
-def test_a_private_attribute_can_be_removed(value):
+def test_a_private_attribute_can_be_removed(value, caplog):
     model = holder(type(value))()
     model._value = value
-    assert restarted(model, Item) == Item()
+    assert restarted(model, meter()).model_dump() == {}
+    assert "the stored values of Meter._value are discarded" in caplog.text
+
+
+def stored(declared, value):
+    model = holder(declared, None)()
+    model._value = value
+    return model
+
+
+@pytest.mark.parametrize(
+    ("old", "value", "new", "expected"),
+    [
+        (list, [1], set, {1}),
+        (collections.deque[int], collections.deque([1]), list[int], [1]),
+        (list[str], ["a/b"], list[Path], [Path("a/b")]),
+        (set[int], {1}, Any, {1}),
+        (datetime.datetime, NOON, datetime.datetime | None, NOON),
+        (Item, used("tea", 2), Item | None, used("tea", 2)),
+    ],
+    ids=lambda each: str(each)[:20],
+)
+def test_a_stored_value_is_converted_to_a_new_annotation(old, value, new, expected, caplog):
+    assert repr(restored := restarted(stored(old, value), holder(new, None))._value) == repr(expected)
+    assert restored == expected
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(("declared", "value"), [(list[str], ["tea"]), (Item, Item())])
+def test_a_stored_value_that_does_not_fit_a_new_annotation_is_discarded(declared, value, caplog):
+    assert restarted(stored(declared, value), holder(int, 7))._value == 7
+    assert "the stored values of Holder._value are discarded" in caplog.text
+
+
+def test_a_value_that_has_never_fitted_its_annotation_is_restored_exactly():
+    assert restarted(stored(list[int], {1}))._value == {1}
+
+
+def test_an_annotation_need_not_be_resolvable():
+    assert restarted(stored("OnlyForTypeCheckers", 3))._value == 3
+
+
+def test_one_value_that_cannot_be_stored_does_not_affect_the_others(caplog):
+    cls = holder(None, None)
+    machine = machine_of(items=list[cls])
+    held = [1, None, {2}, [NOON] * 1000, [NOON] * 1000, random.Random(1)]
+    for value in held:
+        machine.instance.items.append(model := cls())
+        model._value = value
+    machine.load(machine.save())
+    assert repr([each._value for each in machine.instance.items]) == repr([*held[:-1], None])
+    assert "a snapshot cannot store Holder._value" in caplog.text
+
+
+def test_the_values_of_one_attribute_are_compared_together():
+    machine = machine_of(baskets=list[Basket])
+    counts = []
+    for size in 2, 20:
+        machine.instance.baskets = [Basket(items=[used("tea", uses)]) for uses in range(size)]
+        with mock.patch.object(private_attributes, "Comparison", wraps=Comparison) as comparison:
+            machine.load(machine.save())
+        assert [basket._first._uses for basket in machine.instance.baskets] == [*range(size)]
+        counts.append(comparison.call_count)
+    assert counts[0] == counts[1]
+
+
+def test_a_cached_property_is_not_stored(caplog):
+    class Cart(pydantic.BaseModel):
+        name: str
+        _uses: int = 0
+
+        @functools.cached_property
+        def _label(self):
+            return self.name.upper()
+
+    machine = machine_of(carts=list[Cart])
+    machine.instance.carts.append(Cart(name="tea"))
+    empty = machine.save()
+    assert machine.instance.carts[0]._label == "TEA"
+    assert machine.save() == empty
+    machine.instance.carts[0].name = "rum"
+    vars(machine.instance.carts[0]).pop("_label", None)
+    assert machine.instance.carts[0]._label == "RUM"
+    assert not caplog.text
+
+
+def meter(*names):
+    body = {"__annotations__": dict.fromkeys(names, int), "__module__": __name__}
+    return type("Meter", (pydantic.BaseModel,), body | dict.fromkeys(names, 0))
+
+
+@pytest.mark.parametrize("new", ["_count", "hits"])
+def test_a_renamed_private_attribute_needs_one_start_with_both_names(new, caplog):
+    classes = meter("_hits"), meter("_hits", new), meter(new)
+    old, both, renamed = (machine_of(meters=list[cls | int]) for cls in classes)
+    old.instance.meters = [1, model := classes[0]()]
+    renamed.load(old.save())  # it has no value to lose yet
+    model._hits = 5
+    with pytest.raises(ValueError, match=f"'_hits' and without '{new}'.*declare the old name again"):
+        renamed.load(old.save())
+    both.load(old.save())
+    assert both.attributes.needs_snapshot
+    setattr(both.instance.meters[1], new, both.instance.meters[1]._hits)
+    renamed.load(both.save())
+    assert getattr(renamed.instance.meters[1], new) == 5
+    assert "the stored values of Meter._hits are discarded" in caplog.text
+
+
+@pytest.mark.parametrize(("old", "new"), [("cents", "balance"), ("_hits", "_count")])
+def test_a_rename_inside_a_private_attribute_is_not_loaded(old, new):
+    cls = meter("id", old)
+    setattr(inner := cls(), old, 5)
+    with pytest.raises(ValueError, match=f"'{old}' and without '{new}'"):
+        restarted(stored(cls, inner), holder(meter("id", new), None))
+
+
+def test_a_derived_attribute_can_be_renamed():
+    class Renamed(pydantic.BaseModel):
+        items: list[Item] = []
+        _index: dict[str, Item]
+        _head: Item | None
+
+        def model_post_init(self, context):
+            self._index = {item.name: item for item in self.items}
+            self._head = self.items[0]
+
+    assert restarted(Basket(items=[Item(name="tea")]), Renamed)._head.name == "tea"
+
+
+def meters(Meter):
+    class Meters:
+        meter: Meter = Meter()
+
+        async def hit(self) -> None:
+            if hasattr(self.meter, "_hits"):
+                self.meter._hits += 1
+
+        @raft.reads
+        async def view(self) -> int:
+            return self.meter._hits
+
+        @raft.reads
+        async def fill(self) -> None:
+            self.meter._cache = 1
+
+    return raft.replicated(rpcfw.service(Meters))
+
+
+@simulated(3)
+async def test_a_rolling_upgrade_gives_all_members_the_same_new_private_attribute(cluster):
+    await cluster.deploy(meters(meter("id")))
+    await cluster.call("hit")
+    for number in range(3):
+        await cluster.deploy(meters(meter("id", "_hits")), number)
+        await cluster.call("hit")
+    assert await cluster.view() == 3
+
+
+@simulated(3)
+async def test_a_cache_that_a_read_fills_does_not_stop_a_member(cluster):
+    await cluster.deploy(service := meters(meter("_hits", "_cache")))
+    await cluster.call("fill", at=1)
+    for number in range(3):
+        await cluster.call("hit")
+        await asyncio.sleep(3)
+        await cluster.deploy(service, number)
+    assert await cluster.view() == 3
+    assert not cluster.exits
+
+
+def test_a_shared_object_stays_shared_or_is_converted_when_its_annotation_changes():
+    def cart(declared):
+        class Cart(pydantic.BaseModel):
+            prices: list[int]
+            _seen: declared
+
+        return Cart
+
+    old = cart(list[int])(prices=[1])
+    old._seen = old.prices
+    widened = restarted(old, cart(list[int] | None))
+    assert widened._seen is widened.prices
+    assert restarted(old, cart(set[int]))._seen == {1}
+
+
+def test_a_model_inside_a_private_attribute_can_lose_one(caplog):
+    cls = meter("id", "_hits")
+    (inner := cls(id=1))._hits = 5
+    assert restarted(stored(cls, inner), holder(meter("id"), None))._value.id == 1
+    assert "the stored values of Meter._hits are discarded" in caplog.text

@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+from unittest import mock
 
 import msgspec
 import pydantic
@@ -10,7 +11,7 @@ import pytest
 import rpcfw
 from examples.ports import free_url
 from rpcfw import raft
-from rpcfw.raft.services import values
+from rpcfw.raft.services import attributes, values
 from rpcfw.raft.services.arguments import completed
 from rpcfw.raft.services.state_machine import ServiceMachine
 from tests.raft.test_replicated_deploys import simulated, version
@@ -75,7 +76,7 @@ async def test_a_rename_keeps_the_data_until_both_names_have_been_declared(tmp_p
 async def test_unrelated_fields_need_one_start_with_both(tmp_path, make):
     url, old, new = free_url(), make("cents"), make("points")
     await deploy(tmp_path, url, old, "open", old(500))
-    with pytest.raises(ValueError, match="start once"):
+    with pytest.raises(ValueError, match="start once, stop gracefully"):
         await deploy(tmp_path, url, new)
     await deploy(tmp_path, url, make("cents", "points"))
     assert await deploy(tmp_path, url, new) == [new()]
@@ -175,3 +176,32 @@ async def test_a_field_is_renamed_in_two_rolling_upgrades(cluster):
     await asyncio.sleep(3)
     assert (await cluster.view())[1][4:] == [["c", 7], *[["d", 1]] * 3]
     assert not cluster.exits
+
+
+def test_a_logged_command_is_applied_after_a_field_is_removed_beside_an_omitted_one():
+    old, new = (ServiceMachine(bank(sparse(*names))) for names in (["cents", "points"], ["points"]))
+    new.apply(old.entry(command({"cents": 500}), seed=1))
+    assert [each.points for each in new.instance.accounts] == [0]
+
+
+def test_a_logged_command_that_has_been_removed_names_the_previous_code():
+    entry = ServiceMachine(bank(account("cents"))).entry(("copy_balances", b"\x80", b"", 0.0, [""]), seed=1)
+    with pytest.raises(raft.UnknownCommand, match="or start the previous code, and stop it gracefully"):
+        machine_of().apply(entry)
+
+
+def test_a_snapshot_is_only_searched_if_a_class_has_lost_a_field():
+    old = account("cents")
+    state = snapshot(list[old], [old(500)])
+    with mock.patch.object(attributes, "find_renames", return_value=[]) as search:
+        machine_of(accounts=list[account("cents", "points")]).load(state)
+        search.assert_not_called()
+        machine_of(accounts=list[account("points")]).load(state)
+        search.assert_called()
+
+
+def test_a_rename_is_found_although_another_class_has_the_old_name():
+    old, other = account("cents"), account("cents", "points")
+    state = snapshot(list[tuple[old, other]], [(old(500), other())])
+    with pytest.raises(ValueError, match="'cents' and without 'balance'"):
+        machine_of(accounts=list[tuple[account("balance"), other]]).load(state)

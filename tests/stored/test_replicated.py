@@ -1,5 +1,7 @@
 """A replicated service loads `service1`: a snapshot with field lists and private attributes, and a later log entry.
 
+`service2` has the same state, and also the origins of its private attributes.
+
 Never regenerate these files. Add a folder for each new format.
 """
 
@@ -45,4 +47,13 @@ def test_private_attributes_and_notes_about_fields_are_read() -> None:
     assert used._issuer is machine.instance.issuers[0]
     assert added.limit == 5
     assert machine.fields_notes["add"].encode() in entry
+    assert machine.attributes.needs_snapshot  # to store the origins of the private attributes
+
+
+def test_the_origins_of_private_attributes_are_read() -> None:
+    machine = ServiceMachine(Vouchers)
+    machine.load((SAMPLES.with_name("service2") / "snapshot").read_bytes())
+    [used] = machine.instance.vouchers
+    assert (used._uses, used._shops, used._last_owner) == (2, {"north"}, Owner(name="Ada"))
+    assert machine.attributes.origins["vouchers:_uses"].since == 1_800_000_000
     assert not machine.attributes.needs_snapshot

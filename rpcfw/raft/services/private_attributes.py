@@ -3,47 +3,105 @@
 Encoding a model omits them, and decoding gives them their defaults or derives them again. A value that differs from
 that result is stored whole. It is never corrected in place, because a derived value may be part of another object.
 A value that cannot be stored is omitted, and never prevents a snapshot.
+
+Members do not compare private attributes, because a read may fill one on a single member.
 """
 
 from __future__ import annotations
 
 import collections
-import contextlib
-from collections.abc import Iterator
+import functools
+from collections.abc import Callable, Container, Iterable
 from typing import Any
 
 import msgspec
 
 from rpcfw._core.hints import class_hints
+from rpcfw._core.hints.scope import UnresolvedAnnotation
 from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.renames import Rename, field_lists, find_renames
+from rpcfw._core.text.logs import get_logger
+from rpcfw._core.tree import Union, node_of
 from rpcfw._core.tree.classes import per_class
 from rpcfw.raft.services import values
 from rpcfw.raft.services.corrections import (
     DATA_TYPES,
     MISSING,
-    PLAIN,
-    PRIVATE,
+    SHARED,
     Comparison,
     Correction,
     Corrector,
     Place,
     ValueColumn,
 )
+from rpcfw.raft.services.layout import description_of
 
+logger = get_logger("rpcfw_raft")
+
+_PRIVATE = "__pydantic_private__"
+"""The step from a pydantic model to the dict of its private attributes."""
 _DECLARED = "declared"
 """The kind of correction whose data is a private attribute, encoded as the type that its class declares."""
+
+
+def private_layouts(attribute: str, declared: object) -> dict[str, str]:
+    """Describe the type of each private attribute inside an attribute of a service, by a path such as `carts:_seen`."""
+    found = collections.defaultdict[str, set[str]](set)
+    nodes = [*node_of(declared).walk()]
+    for node in nodes:  # also visits the nodes that the loop appends
+        for name in _names_of(node.cls):
+            hint = _hints_of(node.cls).get(name, Any)
+            found[_path(attribute, name)].add(description_of(hint))
+            nodes += [each for each in node_of(hint).walk() if each not in nodes]
+    return {path: " ".join(sorted(descriptions)) for path, descriptions in found.items()}
+
+
+def _path(attribute: str, name: str) -> str:
+    return f"{attribute}:{name}"
+
+
+def _names_of(cls: type) -> Iterable[str]:
+    return getattr(cls, "__private_attributes__", ())
+
+
+@per_class
+def _hints_of(cls: type) -> dict[str, Any]:
+    try:
+        return class_hints(cls)
+    except UnresolvedAnnotation:  # pydantic does not evaluate the annotation of a private attribute
+        return {}
+
+
+def _type_of(model: Any, name: str) -> Any:
+    """Return the annotation of a private attribute, or else the class of the value that a new model has."""
+    return _hints_of(type(model)).get(name) or type(getattr(model, name, None))
+
+
+# ----------------------------------------------------------------------------------------------------- saving
+
+_Slot = tuple[int, Any, Any]
+"""The position of a model in its column, its private attribute, and the value that decoding gives that attribute."""
+_Way = tuple[tuple[str, Any] | None, Any]
+"""The kind and data of the correction that stores a value, if it needs one, and the restored value."""
 
 
 def state_corrections(live: dict[str, Any], restored: dict[str, Any]) -> tuple[list[Correction], list[str]]:
     """Return the result of `corrections_for`, with further corrections for private attributes."""
     state = Comparison(ValueColumn(name, [live[name]], [restored[name]]) for name in restored)
-    if any(_has_private_attributes(cls) for column in state.mutable for cls in column.classes):
+    if any(_names_of(cls) for column in state.mutable for cls in column.classes):
         _PrivateAttributes(state).compare()
     return state.all_corrections(), state.losses
 
 
-def _has_private_attributes(cls: type) -> bool:
-    return bool(getattr(cls, "__private_attributes__", None))
+class _PrivateColumn(ValueColumn):
+    """One private attribute of some of the models in a column."""
+
+    def __init__(self, models: ValueColumn, name: str, slots: list[_Slot], restored: list[Any]) -> None:
+        super().__init__(name, [value for _, value, _ in slots], restored)
+        self._models, self._model_slots = models, slots
+
+    def place(self, at: int) -> Place:
+        return [*self._models.place(self._model_slots[at][0]), _PRIVATE, self._step]
 
 
 class _PrivateAttributes:
@@ -56,105 +114,207 @@ class _PrivateAttributes:
     def compare(self) -> None:
         visited: set[int] = set()
         for column in self._state.mutable:  # also visits the columns that the loop appends
-            classes = set(filter(_has_private_attributes, column.classes))
+            classes = set(filter(_names_of, column.classes))
+            positions = collections.defaultdict[type, list[int]](list)
             for at, model in enumerate(column.live if classes else ()):
                 # A shared model is restored from its first place.
-                if type(model) in classes and id(model) not in visited:
+                is_restored = type(model) in classes and _names_of(type(column.restored[at]))
+                if is_restored and id(model) not in visited:
                     visited.add(id(model))
-                    self._compare_model(column, at)
+                    positions[type(model)].append(at)
+            for cls, each in positions.items():
+                for name in _names_of(cls):
+                    if not self._add_attribute(column, each, name):
+                        warn_once(
+                            f"a snapshot cannot store {cls.__name__}.{name}, so a restart resets it; "
+                            "if it is state, annotate it with a type that a field can have"
+                        )
 
-    def _compare_model(self, column: ValueColumn, at: int) -> None:
-        model, copy = column.live[at], column.restored[at]
-        restored = getattr(copy, PRIVATE, None)
-        if restored is None:
-            return
-        for name, value in (getattr(model, PRIVATE, None) or {}).items():
-            derived = restored.get(name, MISSING)
-            if value is derived or (_is_trivially_equal(value, derived) and id(value) not in self._known_ids):
+    def _add_attribute(self, models: ValueColumn, positions: list[int], name: str) -> bool:
+        """Add the corrections for one private attribute of some models, and return whether they restore all values."""
+        shared: list[_Slot] = []
+        slots: list[_Slot] = []
+        for at in positions:
+            derived = (getattr(models.restored[at], _PRIVATE) or {}).get(name, MISSING)
+            value = (getattr(models.live[at], _PRIVATE) or {}).get(name, derived)
+            if value is not derived:
+                (shared if id(value) in self._known_ids else slots).append((at, value, derived))
+        # These objects are stored in another place, as a `_parent` is, so they only need to be shared.
+        self._state.mutable.append(_PrivateColumn(models, name, shared, [MISSING] * len(shared)))
+        # One value can make the comparison of many fail, so try those that remain individually.
+        lost = [slot for slot in self._add(models, name, slots) if self._add(models, name, [slot])]
+        return not lost
+
+    def _add(self, models: ValueColumn, name: str, slots: list[_Slot]) -> list[_Slot]:
+        """Restore values in the first way that works, which is the smallest. Return the slots that remain."""
+        for way_of in _derive, _as_data, _as_declared:
+            try:
+                ways = [way_of(models.restored[at], name, value, derived) for at, value, derived in slots]
+                chosen = [slot for slot, way in zip(slots, ways, strict=True) if way]
+                column = _PrivateColumn(models, name, chosen, [way[1] for way in ways if way])
+                found = Comparison([column])
+            except Exception as error:  # a private attribute can hold any object, with any `__eq__`
+                logger.debug("%s failed for the private attribute %s: %r", way_of.__name__, name, error)
                 continue
-            if not self._add([*column.place(at), PRIVATE, name], copy, value, derived):
-                warn_once(
-                    f"a snapshot cannot store {type(model).__name__}.{name}, so a restart resets it; "
-                    "if it is state, annotate it with a type that a field can have"
-                )
-
-    def _add(self, place: Place, owner: object, value: Any, derived: Any) -> bool:
-        """Add the corrections for one private attribute, and return whether they restore it."""
-        if id(value) in self._known_ids:
-            # The object is stored in another place, as a `_parent` is, so it only needs to be shared.
-            self._state.mutable.append(ValueColumn(place[-1], [value], [MISSING], root=place))
-            return True
-        for corrections, restored in _ways_to_restore(place, owner, value, derived):
-            found = _compare(place, value, restored)
-            # Only a stored value is a new object, which can be corrected further.
-            if found and (corrections or not found.corrections):
-                self._state.corrections += corrections + found.corrections
-                self._state.mutable += found.mutable
-                self._known_ids.update(each for column in found.mutable for each in column.mutable_ids())
-                return True
-        return False
+            would_change_derived_value = way_of is _derive and found.corrections
+            if found.losses or would_change_derived_value:
+                continue
+            stored = enumerate(way[0] for way in ways if way)
+            self._state.corrections += [(*each, [column.place(at)]) for at, each in stored if each]
+            self._state.corrections += found.corrections
+            self._state.mutable += found.mutable
+            self._known_ids.update(each for column in found.mutable for each in column.mutable_ids())
+            slots = [slot for slot, way in zip(slots, ways, strict=True) if not way]
+        return slots
 
 
-def _is_trivially_equal(value: Any, derived: Any) -> bool:
-    """Return whether two values are equal scalars or empty collections, as most defaults are."""
-    cls = type(value)
-    is_flat = cls in PLAIN or (cls in (list, dict, set) and not value)
-    return is_flat and cls is type(derived) and bool(value == derived)
+def _derive(_model: Any, _name: str, value: Any, derived: Any) -> _Way | None:
+    cls: Any = type(value)
+    has_no_equality = cls.__eq__ is object.__eq__  # as for a lock; `Comparison` then decides
+    return (None, derived) if cls is type(derived) and (has_no_equality or value == derived) else None
 
 
-def _compare(place: Place, value: Any, restored: Any) -> Comparison | None:
-    """Compare a private attribute with its restored value. Return None if corrections cannot make them equal."""
-    with contextlib.suppress(Exception):  # it may be any object
-        found = Comparison([ValueColumn(place[-1], [value], [restored], root=place)])
-        if not found.losses:
-            return found
+def _as_data(_model: Any, _name: str, value: Any, _derived: Any) -> _Way | None:
+    """Store built-in data, which needs no annotation. A further correction restores a deque or a `Counter`."""
+    data = [*value] if isinstance(value, collections.deque) else value
+    if kind := _data_type_of(type(data)):
+        encoded = msgspec.msgpack.encode(data)
+        return ("data", (encoded, kind.__name__)), msgspec.msgpack.decode(encoded, type=kind)
     return None
 
 
-def _ways_to_restore(
-    place: Place, owner: object, value: Any, derived: Any
-) -> Iterator[tuple[list[Correction], Any]]:
-    """Yield the corrections that may restore a private attribute, each with its result. The first are the smallest."""
-    with contextlib.suppress(Exception):  # the comparison of any object may fail
-        cls: Any = type(value)
-        has_no_equality = cls.__eq__ is object.__eq__  # as for a lock; `Comparison` then decides
-        if cls is type(derived) and (has_no_equality or value == derived):
-            yield [], derived
-    # Built-in data does not depend on an annotation. A further correction restores a deque or a `Counter`, for example.
-    data = [*value] if isinstance(value, collections.deque) else value
-    kind = next((cls for cls in type(data).__mro__ if cls in DATA_TYPES.values()), None)
-    if kind is not None:
-        with contextlib.suppress(Exception):
-            encoded = msgspec.msgpack.encode(data)
-            yield [("data", (encoded, kind.__name__), [place])], msgspec.msgpack.decode(encoded, type=kind)
-    with contextlib.suppress(Exception):
-        name = place[-1]
-        declared = _type_of(owner, name)
-        encoded = bytes(values.encode(name, declared, value))
-        yield [(_DECLARED, encoded, [place])], values.decode(name, declared, encoded)
-
-
-def _type_of(model: Any, name: str) -> Any:
-    """Return the annotation of a private attribute, or else the class of the value that a new model has."""
-    return _hints_of(type(model)).get(name) or type(getattr(model, name))
-
-
 @per_class
-def _hints_of(cls: type) -> dict[str, Any]:
-    return class_hints(cls)
+def _data_type_of(cls: type) -> type | None:
+    return next((base for base in cls.__mro__ if base in DATA_TYPES.values()), None)
+
+
+def _as_declared(model: Any, name: str, value: Any, _derived: Any) -> _Way:
+    declared = _type_of(model, name)
+    encoded = bytes(values.encode(name, declared, value))
+    return (_DECLARED, encoded), values.decode(name, declared, encoded)
+
+
+# ---------------------------------------------------------------------------------------------------- loading
 
 
 class StateCorrector(Corrector):
-    """Applies the result of `state_corrections`."""
+    """Applies the result of `state_corrections`, possibly to the models of another version.
 
-    def apply(self, kind: str, data: Any, places: list[Place]) -> None:
-        """Apply one correction."""
-        if kind != _DECLARED:
-            super().apply(kind, data, places)
+    Args:
+        has_changed: for each path of the writer's `private_layouts`, whether this version has another type for it.
+        classes_of: returns the field names of each class that an attribute was stored with.
+    """
+
+    def __init__(
+        self,
+        attributes: dict[str, Any],
+        outdated: Container[str],
+        has_changed: dict[str, bool],
+        classes_of: Callable[[str], list[set[str]]],
+    ) -> None:
+        super().__init__(attributes, outdated)
+        self._has_changed, self._classes_of = has_changed, classes_of
+        self._renames: list[Rename] = []
+        # The model, the name and the initial value of each restored private attribute whose type has changed.
+        self._retyped: list[tuple[Any, str, Any]] = []
+        self._gained_by: Callable[[str, type, bool], list[str]] = functools.cache(self._find_gained)
+
+    def apply_all(self, corrections: list[Correction]) -> list[Rename]:
+        """Apply a snapshot's corrections. Return the renames that would lose the values of private attributes."""
+        for kind, data, places in corrections:
+            if kind in ("data", _DECLARED) and _is_private(places[0]):
+                self._restore(places[0], kind, data)
+                continue
+            if kind == SHARED:
+                for place in filter(_is_private, places[1:]):
+                    self._restore(place, kind, places[0])
+            self.apply(kind, data, places)
+        for model, name, initial in self._retyped:
+            _convert(model, name, initial)
+        return self._renames
+
+    def _restore(self, place: Place, kind: str, data: Any) -> None:
+        """Set a private attribute. For a shared object, `data` is the place that has it."""
+        try:
+            model = self._get(place[:-2])
+            shared = self._get(data) if kind == SHARED else MISSING
+        except (LookupError, AttributeError, TypeError):  # this version lacks the place
             return
-        [place] = places
         name = place[-1]
-        # Another version may lack the attribute, or declare another type for it.
-        with contextlib.suppress(LookupError, AttributeError, TypeError, ValueError):
-            self._get_or_missing(place)
-            self._put(place, values.decode(name, _type_of(self._get(place[:-2]), name), data))
+        if name not in _names_of(type(model)):
+            self._discard(place, model, shared)
+            return
+        held = getattr(model, _PRIVATE)
+        is_retyped = self._has_changed.get(_path(place[0], name), False)
+        if kind == _DECLARED:
+            if _assign(model, name, data) and is_retyped:
+                self._renames += find_renames(_type_of(model, name), data)
+            return
+        initial = held.get(name, MISSING)
+        held[name] = shared if kind == SHARED else msgspec.msgpack.decode(data[0], type=DATA_TYPES[data[1]])
+        # Converting a shared object would copy it, so only its class is checked. Other data is always converted.
+        if is_retyped and not _admits(model, name, type(shared) if kind == SHARED else object):
+            self._retyped.append((model, name, initial))
+
+    def _discard(self, place: Place, model: Any, shared: Any) -> None:
+        """Handle a stored private attribute that its class no longer has."""
+        attribute, name = place[0], place[-1]
+        gained = []
+        if _path(attribute, name) in self._has_changed:
+            gained = self._gained_by(attribute, type(model), _PRIVATE in place[:-2])
+        if not gained:
+            _warn_of_discarded(model, name)
+        # A class may derive a shared object again under its new name.
+        elif not any(getattr(model, each, None) is shared for each in gained):
+            self._renames.append(Rename(type(model).__name__, name, gained[0]))
+
+    def _find_gained(self, attribute: str, cls: type, is_in_private: bool) -> list[str]:
+        """Return the private attributes and fields that a class has gained."""
+        gained = [name for name in _names_of(cls) if _path(attribute, name) not in self._has_changed]
+        if is_in_private:  # a snapshot does not list the fields of such a class
+            return gained
+        fields = set[str]().union(*field_lists(cls)[:1])
+        # Classes are stored without their names, so the writer's version is the one with the most similar fields.
+        stored = min(self._classes_of(attribute), key=lambda each: len(each ^ fields), default=set[str]())
+        return gained + sorted(fields - stored)
+
+
+def _is_private(place: Place) -> bool:
+    return place[-2:-1] == [_PRIVATE]
+
+
+def _admits(model: Any, name: str, cls: type) -> bool:
+    """Return whether the annotation of a private attribute admits all instances of a class."""
+    node = node_of(_hints_of(type(model)).get(name, Any))
+    return any(each.cls in cls.__mro__ for each in (node.members if isinstance(node, Union) else [node]))
+
+
+def _assign(model: Any, name: str, encoded: Any) -> bool:
+    """Decode a private attribute as its declared type, and return whether that succeeded."""
+    try:
+        getattr(model, _PRIVATE)[name] = values.decode(name, _type_of(model, name), encoded)
+    except ValueError:
+        _warn_of_discarded(model, name)
+        return False
+    return True
+
+
+def _convert(model: Any, name: str, initial: Any) -> None:
+    """Convert a private attribute to its annotation, or else reset it to `initial`."""
+    held = getattr(model, _PRIVATE)
+    value = held.pop(name)
+    if initial is not MISSING:
+        held[name] = initial
+    try:
+        encoded = values.encode(name, Any, value)
+    except ValueError:  # a shared object may be of any class
+        _warn_of_discarded(model, name)
+        return
+    # Keep an equal value, because it may have details that decoding omits, such as the name of a time zone.
+    if _assign(model, name, encoded) and type(held[name]) is type(value) and held[name] == value:
+        held[name] = value
+
+
+def _warn_of_discarded(model: Any, name: str) -> None:
+    owner = type(model).__name__
+    warn_once(f"the stored values of {owner}.{name} are discarded, because it is gone or has another type")
