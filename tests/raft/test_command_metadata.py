@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import logging
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -10,12 +11,13 @@ import pytest
 import rpcfw
 from rpcfw import raft
 from rpcfw.raft.services.roster import Roster
+from rpcfw.telemetry import AccessLog
 from tests.raft.test_replicated_deploys import simulated
 
 pytestmark = pytest.mark.scenarios
 
 logger = logging.getLogger("notes")
-REJECTED = r"FAILED_PRECONDITION.*Notes/\w+ is a replicated command.*as an argument"
+REJECTED = r"FAILED_PRECONDITION.*Notes/\w+ is a replicated command.*earlier changes remain.*as an argument"
 
 
 @raft.replicated
@@ -135,6 +137,23 @@ def test_a_logging_filter_that_works_outside_calls_works_in_a_command(caplog):
     with caplog.at_level(logging.INFO, "notes"), mock.patch.object(logger, "filters", [add_tenant]):
         play()
     assert [record.tenant for record in caplog.records if record.name == "notes"] == ["-"] * 3
+
+
+def test_the_processor_of_the_structlog_recipe_works_in_a_command(caplog):
+    page = (Path(__file__).parents[2] / "docs/recipes/structlog.md").read_text()
+    recipe = {"rpcfw": rpcfw, "access_log": AccessLog(), "EventDict": dict}
+    exec(page[page.index("def add_call") : page.index("def configure_logging")], recipe)
+    events = []
+
+    @simulated(1)
+    async def play(cluster):
+        await cluster.deploy(Notes)
+        await cluster.call("save_for", "north")
+
+    filters = [lambda _: events.append(recipe["add_call"](None, "info", {}))]
+    with caplog.at_level(logging.INFO, "notes"), mock.patch.object(logger, "filters", filters):
+        play()
+    assert [event["rpc_method"].rpartition("/")[2] for event in events] == ["save_for"]
 
 
 def test_a_logging_filter_that_reads_metadata_does_not_hide_an_undeclared_exception(caplog):
