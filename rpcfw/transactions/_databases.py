@@ -21,7 +21,8 @@ _NAME_QUERIES = {
 def check_rolls_back(connection: Connection, prefix: str | None) -> None:
     """Raise ValueError if a connection commits each statement. `prefix` qualifies the library's tables."""
     pooled = connection.connection
-    rolls_back = not connection.dialect.detect_autocommit_setting(pooled)
+    assert pooled.dbapi_connection is not None
+    rolls_back = not connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
     if connection.dialect.name == "sqlite":
         driver = pooled.driver_connection
         assert driver is not None

@@ -85,7 +85,7 @@ def test_warnings_are_listed_between_breaking_and_safe_changes(versions: Project
         "warning",
         "safe",
     ]
-    assert "Renamed to 'user'? Then its value is lost" in report.warnings[0].message
+    assert "Renamed to 'user'? Then calls that set it fail" in report.warnings[0].message
     assert report.summary() == "1 breaking, 2 warnings and 1 safe change from old to new, 1 service"
     document = report.document()
     assert (document["breaking"], document["warnings"], document["safe"]) == (1, 2, 1)

@@ -200,7 +200,8 @@ async def test_a_rule_that_rejects_an_old_value_is_breaking(verdict, old, new, v
 
 async def test_a_model_only_enforces_the_constraints_of_pydantic(verdict):
     old, new = model(Annotated[int, Meta(le=1)]), model(Annotated[int, Field(le=1)])
-    await assert_newly_rejected(old, new, old(item=2))
+    with pytest.raises(rpcfw.InterfaceError, match="would have no effect"):
+        rpcfw.serve(service(old)())
     assert verdict(old, new) == "BREAKING"
 
 

@@ -83,12 +83,6 @@ async def test_an_amplifier_is_rejected_inside_a_union_a_pydantic_dataclass_or_a
     async with capped_server(*names, limit="RLIMIT_AS") as server:
         for name in names:
             code, message = await server.send(protocol, name)
-            if name in (
-                "long_key_in_table",
-                "pattern_in_table",
-            ):  # they only violate a constraint of the column
-                assert code == "OK", (name, message[:200])
-                continue
             assert code in ("INVALID_ARGUMENT", "RESOURCE_EXHAUSTED"), (name, message[:200])
             is_ignored = (place, protocol) == ("named_member", "json")  # `$value` is an unknown field there
             if name.removesuffix(f"_in_{place}") in AMPLIFYING and not is_ignored:

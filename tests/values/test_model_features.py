@@ -18,12 +18,14 @@ from pydantic.dataclasses import dataclass
 import rpcfw
 import rpcfw.raft
 from rpcfw import transactions as tx
+from rpcfw._core.codec import plan_of
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.snapshot import ROW, snapshot
 from rpcfw.http import Http, Query, get, post
 from rpcfw.middleware.idempotency.digest import digest_of
 from rpcfw.raft.services import values as state
 from rpcfw.raft.services.layout import description_of, union_names
+from rpcfw.transactions._participant import joined
 from rpcfw.transactions._versions import TypeVersion
 from rpcfw.transactions.redis import _with_secrets
 from tests.support.one_tenant import one_tenant_cache
@@ -251,7 +253,10 @@ def test_replicas_do_not_compare_outcomes_whose_union_members_have_other_names()
 
 def losses_of(declared, body):
     version = TypeVersion(None, "shop", tx.Topic("homes", declared))
-    return [dropped for _, dropped, _ in version._losses(body)]
+    plan = plan_of(declared, reveal=True, stored=True, names_members=False)
+    message = plan.decode_stored(body)
+    reencoded = joined(plan.encode(message))
+    return [dropped for _, dropped, _ in version._losses(body, message, reencoded)]
 
 
 def test_the_outbox_notices_a_new_field_in_the_member_of_an_untagged_union():

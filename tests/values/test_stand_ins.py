@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from pydantic import BaseModel
 from typing_extensions import TypedDict
 
-from rpcfw._core.codec import json_encoder, plan_of
+from rpcfw._core.codec import MessageError, json_encoder, plan_of
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.result_copy import decode_copy, encode_copy
 from rpcfw._core.tree import node_of
@@ -161,12 +161,15 @@ def test_a_deprecated_validator_receives_a_number_whatever_the_other_numbers_are
     )
 
 
-@pytest.mark.parametrize(("validate", "count"), [(lambda name: f"/media/{name}", 1), (str.upper, 0)])
-def test_a_validator_that_changes_a_copy_is_reported_once(validate, count, caplog):
-    photo = model(Annotated[str, pydantic.AfterValidator(validate)])
-    for _ in range(2):
+def test_a_copy_that_a_validator_would_change_is_rejected():
+    photo = model(Annotated[str, pydantic.AfterValidator(lambda name: f"/media/{name}")])
+    with pytest.raises(MessageError, match="validating a copy of the result changes data"):
         decode_copy(photo, encode_copy(photo, {"data": "a"}))
-    assert caplog.text.count("which changed data of") == count
+
+
+def test_a_validator_that_leaves_its_output_unchanged_allows_a_copy():
+    photo = model(Annotated[str, pydantic.AfterValidator(str.upper)])
+    assert decode_copy(photo, encode_copy(photo, {"data": "a"})).data == "A"
 
 
 def test_a_subclass_of_a_declared_os_error_is_sent():

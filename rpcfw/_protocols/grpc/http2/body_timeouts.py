@@ -32,6 +32,7 @@ class Request(Protocol):
     @property
     def awaits_body(self) -> bool:
         """Whether the rest of the body must arrive in time."""
+        ...
 
 
 _RequestT = TypeVar("_RequestT", bound=Request)
