@@ -47,6 +47,34 @@ class Annotating:
     password: Annotated[str, pydantic.PlainSerializer(lambda _: "***")] = SECRET
 
 
+@pydantic.dataclasses.dataclass
+class MaskingJson:
+    name: str = "ann"
+    password: str = SECRET
+
+    @pydantic.field_serializer("password", when_used="json")
+    def _mask(self, password: str) -> str:
+        return "***"
+
+
+@pydantic.dataclasses.dataclass
+class WritingJson:
+    password: str = SECRET
+
+    @pydantic.model_serializer(when_used="json")
+    def _write(self) -> dict[str, str]:
+        return {"name": "ann"}
+
+
+@pydantic.dataclasses.dataclass
+class ExcludingAndMaskingJson(MaskingJson):
+    token: str = Field(SECRET, exclude=True)
+
+
+class InheritingJson(MaskingJson):
+    pass
+
+
 @dataclasses.dataclass
 class Inheriting(Excluding):
     password: str = SECRET
@@ -69,7 +97,8 @@ class OpenModel(BaseModel, extra="allow"):
     pass
 
 
-USERS = pytest.mark.parametrize("cls", [Excluding, Masking, Annotating, Inheriting])
+JSON_USERS = [MaskingJson, WritingJson, ExcludingAndMaskingJson, InheritingJson]
+USERS = pytest.mark.parametrize("cls", [Excluding, Masking, Annotating, Inheriting, *JSON_USERS])
 PLACES = {
     "dict": (dict[str, Any], lambda user: {"a": 1, "users": [user] * 20}),
     "any": (Any, lambda user: user),
@@ -133,6 +162,16 @@ def test_a_declared_dataclass_beside_it_is_serialized_once():
         assert msgspec.json.decode(json_encoder(declared)(each)) == [sent, sent]
 
 
+def test_its_other_fields_keep_their_types_and_name_no_union_member():
+    @pydantic.dataclasses.dataclass
+    class Mixed(MaskingJson):
+        data: bytes = b"\xff"
+        box: Box | Masking = Box(1)
+
+    sent = {"name": "ann", "password": "***", "data": b"\xff", "box": {"data": 1}}
+    assert msgspec.msgpack.decode(plan_of(Any).encode(Mixed())) == sent
+
+
 def test_other_records_are_sent_as_they_are():
     @pydantic.dataclasses.dataclass
     class Aliased:
@@ -144,8 +183,8 @@ def test_other_records_are_sent_as_they_are():
 
 
 async def test_callers_receive_what_pydantic_writes():
-    users = {"a": Excluding(), "b": Masking()}
-    sent = pydantic.TypeAdapter(dict[str, Any]).dump_python(users)
+    users = {"a": Excluding(), "b": Masking(), "c": MaskingJson()}
+    sent = pydantic.TypeAdapter(dict[str, Any]).dump_python(users, mode="json")
 
     @rpcfw.service("tests.Users")
     class Users:

@@ -7,6 +7,7 @@ here runs on the data for an encoder, in which the dataclasses with declared typ
 from __future__ import annotations
 
 import dataclasses
+import functools
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -14,6 +15,7 @@ from typing import Any
 from rpcfw._core.codec.common.dumping import dump
 from rpcfw._core.codec.common.functions import Convert, same
 from rpcfw._core.codec.send.exact import ATTRIBUTES, ITEMS, VALUES, AnyScalarRules, Rule, is_exact, never
+from rpcfw._core.codec.send.msgpack import Reducer
 from rpcfw._core.codec.send.undeclared import (
     collection_base,
     fill_on_first_use,
@@ -106,8 +108,32 @@ def _hides_fields(cls: type) -> bool:
 
 
 def dump_dataclass(value: Any) -> object:
-    """Return the fields of a pydantic dataclass as pydantic serializes them, for msgpack."""
-    return dump(type(value).__pydantic_serializer__, value)
+    """Return the fields of a pydantic dataclass for msgpack, as if its class were declared."""
+    return _dumper_of(pydantic_class_of(type(value)))(value)
+
+
+@per_class
+def pydantic_class_of(cls: type) -> Any:
+    """Return the pydantic dataclass that writes the instances of a class."""
+    return next(filter(is_pydantic_dataclass, cls.__mro__))
+
+
+@per_class
+def _dumper_of(cls: Any) -> Convert:
+    try:
+        return Reducer(names_members=False).always(node_of(cls))
+    except (TypeError, UnresolvedAnnotation):  # the class cannot be a declared type
+        mode = "json" if _has_json_serializer(cls.__pydantic_core_schema__) else "python"
+        return functools.partial(dump, cls.__pydantic_serializer__, mode=mode)
+
+
+def _has_json_serializer(schema: object) -> bool:
+    """Return whether a core schema has a serializer that only runs for JSON."""
+    if isinstance(schema, dict):
+        if schema.get("when_used") in ("json", "json-unless-none"):
+            return True
+        schema = [part for key, part in schema.items() if key != "default"]
+    return isinstance(schema, list | tuple) and any(map(_has_json_serializer, schema))
 
 
 FOR_MSGPACK = DataclassReplacer(dump_dataclass, enters_models=True)
