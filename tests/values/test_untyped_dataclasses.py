@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 import rpcfw
-from rpcfw._core.codec import json_encoder, plan_of
+from rpcfw._core.codec import MessageError, json_encoder, plan_of
 from rpcfw._core.method_codec import ErrorCodec
 from rpcfw._core.result_copy import decode_copy, encode_copy, encode_copy_for_json
 from rpcfw._core.tree import node_of
@@ -170,6 +170,36 @@ def test_its_other_fields_keep_their_types_and_name_no_union_member():
 
     sent = {"name": "ann", "password": "***", "data": b"\xff", "box": {"data": 1}}
     assert msgspec.msgpack.decode(plan_of(Any).encode(Mixed())) == sent
+
+
+@pytest.mark.parametrize("base", [Masking, Excluding])
+def test_a_subclass_with_more_fields_must_be_a_pydantic_dataclass(base):
+    standard = dataclasses.make_dataclass("Admin", [("level", int, 3)], bases=(base,))
+
+    @pydantic.dataclasses.dataclass
+    class Admin(base):
+        level: int = 3
+
+    declared = dict[str, Any]
+    for encode in [*encoders(declared), lambda value: encode_copy(declared, value)]:
+        with pytest.raises(
+            MessageError, match=r"level.*decorate Admin with pydantic\.dataclasses\.dataclass"
+        ):
+            encode({"user": standard()})
+        assert_hidden(encode({"user": Admin()}))
+        assert b"level" in encode({"user": Admin()})
+
+
+@pytest.mark.parametrize(
+    ("setting", "data", "text"),
+    [("utf8", b"ab", "ab"), ("base64", b"ab", "YWI="), ("base64", b"\xff", "_w==")],
+)
+def test_its_settings_decide_the_json_of_bytes(setting, data, text):
+    @pydantic.dataclasses.dataclass(config=pydantic.ConfigDict(ser_json_bytes=setting))
+    class File(Masking):
+        content: bytes = data
+
+    assert msgspec.json.decode(json_encoder(dict[str, Any])({"a": File()}))["a"]["content"] == text
 
 
 def test_other_records_are_sent_as_they_are():

@@ -67,7 +67,7 @@ from rpcfw._core.codec.send.undeclared import (
     nesting_fields,
     with_loaded_rows,
 )
-from rpcfw._core.codec.send.untyped_dataclasses import DataclassReplacer
+from rpcfw._core.codec.send.untyped_dataclasses import DataclassReplacer, pydantic_class_of
 from rpcfw._core.custom_types import ArrayType, MessageType, custom_of
 from rpcfw._core.custom_types.arrays import to_lists
 from rpcfw._core.hints.shape import class_kind_of
@@ -257,7 +257,8 @@ def with_options(to_json: Callable[..., bytes], **options: bool) -> Convert:
 
 
 def _write_dataclass(value: Any) -> object:
-    return msgspec.Raw(with_options(type(value).__pydantic_serializer__.to_json)(value))
+    serializer = pydantic_class_of(type(value)).__pydantic_serializer__
+    return msgspec.Raw(with_options(serializer.to_json)(value))
 
 
 FOR_JSON = DataclassReplacer(_write_dataclass, enters_models=False)

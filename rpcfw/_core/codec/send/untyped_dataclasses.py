@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rpcfw._core.codec.common.dumping import dump
+from rpcfw._core.codec.common.errors import MessageError
 from rpcfw._core.codec.common.functions import Convert, same
 from rpcfw._core.codec.send.exact import ATTRIBUTES, ITEMS, VALUES, AnyScalarRules, Rule, is_exact, never
 from rpcfw._core.codec.send.msgpack import Reducer
@@ -114,8 +115,17 @@ def dump_dataclass(value: Any) -> object:
 
 @per_class
 def pydantic_class_of(cls: type) -> Any:
-    """Return the pydantic dataclass that writes the instances of a class."""
-    return next(filter(is_pydantic_dataclass, cls.__mro__))
+    """Return the pydantic class that writes the instances of a class. Raises MessageError if it lacks a field."""
+    if not _hides_fields(cls):
+        return cls
+    base: Any = next(filter(is_pydantic_dataclass, cls.__mro__))
+    written = base.__dataclass_fields__
+    if lost := [field.name for field in dataclasses.fields(cls) if field.name not in written]:
+        raise MessageError(
+            f"pydantic would write {cls.__name__} as {base.__name__}, without {', '.join(lost)}; "
+            f"decorate {cls.__name__} with pydantic.dataclasses.dataclass"
+        )
+    return base
 
 
 @per_class

@@ -22,6 +22,7 @@ from rpcfw._core.codec.send.json import (
 )
 from rpcfw._core.codec.send.msgpack import Reducer
 from rpcfw._core.codec.send.rows import rows_converter
+from rpcfw._core.codec.send.untyped_dataclasses import pydantic_class_of
 from rpcfw._core.tree import Anything, Items, Node, Record
 from rpcfw._core.tree.built_ins import SCALARS
 from rpcfw._core.tree.traits import is_encoded, is_pydantic_class_or_list, serializers_of
@@ -87,7 +88,8 @@ class _ExcludingWriter(JsonWriter):
             return {key: self._untyped(part) for key, part in value.items()}
         if isinstance(value, list | tuple | set | frozenset | collections.deque):
             return [*map(self._untyped, value)]
-        if serializer := getattr(cls, "__pydantic_serializer__", None):
+        if hasattr(cls, "__pydantic_serializer__"):
+            serializer = pydantic_class_of(cls).__pydantic_serializer__
             return msgspec.Raw(with_options(serializer.to_json, **self._options)(value))
         if dataclasses.is_dataclass(value):  # as in FastAPI, it keeps its own fields
             names = [each.name for each in dataclasses.fields(value)]
