@@ -4,11 +4,12 @@ It writes the same bytes as msgspec. Each function returns 0, with or without an
 a value. The caller then passes the whole model to msgspec, which alone defines what can be sent. */
 
 #define MAX_TEXT 4096 /* msgspec copies long strings less often */
+#define TEXT_PER_BYTE 16 /* copying this much text costs less than encoding one byte of the output again */
 
 typedef struct {
     char *start;
     size_t size, room;
-    PyObject *known; /* {class: (names, marked names, is simple, is nested, are plain)} */
+    PyObject *known; /* {class: (names, marked names, is simple, is nested, are plain), or a scalar's encoder} */
     int checks_plain; /* whether a plain field must not hold a record; see rpcfw/_core/codec/send/strays.py */
 } Output;
 
@@ -34,14 +35,15 @@ static inline Py_ALWAYS_INLINE int put(Output *out, unsigned head, uint64_t numb
 /* Write a string. `is_marked` adds the marker from rpcfw/_core/codec/common/marks.py. */
 static inline Py_ALWAYS_INLINE int put_text(Output *out, PyObject *value, int is_marked) {
     Py_ssize_t length = PyUnicode_GET_LENGTH(value);
-    if (length > MAX_TEXT) return 0;
+    if (length > MAX_TEXT && ((size_t)length / TEXT_PER_BYTE > out->size || length > INT32_MAX / 2)) return 0;
     const char *bytes = PyUnicode_IS_COMPACT_ASCII(value) ? PyUnicode_DATA(value) : PyUnicode_AsUTF8AndSize(value, &length);
     if (bytes == NULL) return 0;
     size_t size = (size_t)length;
-    if (!(is_marked    ? put(out, 0xDB, size, 4, size)
-          : size < 32  ? put(out, 0xA0 | (unsigned)size, 0, 0, size)
-          : size < 256 ? put(out, 0xD9, size, 1, size)
-                       : put(out, 0xDA, size, 2, size)))
+    if (!(is_marked      ? put(out, 0xDB, size, 4, size)
+          : size < 32    ? put(out, 0xA0 | (unsigned)size, 0, 0, size)
+          : size < 256   ? put(out, 0xD9, size, 1, size)
+          : size < 65536 ? put(out, 0xDA, size, 2, size)
+                         : put(out, 0xDB, size, 4, size)))
         return 0;
     memcpy(out->start + out->size, bytes, size);
     out->size += size;
@@ -67,8 +69,22 @@ static inline int has_name(PyObject *set, PyObject *name) {
 
 static int put_value(Output *out, PyObject *value, int is_plain, int depth);
 
+/* Write a scalar, such as a datetime, with the encoder of its class. */
+static int put_encoded(Output *out, PyObject *encode, PyObject *value) {
+    PyObject *data = PyObject_CallOneArg(encode, value);
+    size_t size = data != NULL && PyBytes_CheckExact(data) ? (size_t)PyBytes_GET_SIZE(data) : 0;
+    int fits = size > 0 && put(out, (unsigned char)PyBytes_AS_STRING(data)[0], 0, 0, size);
+    if (fits) {
+        memcpy(out->start + out->size, PyBytes_AS_STRING(data) + 1, size - 1);
+        out->size += size - 1;
+    }
+    Py_XDECREF(data);
+    return fits;
+}
+
 static int put_model(Output *out, PyObject *model, int depth) {
     PyObject *name, *value, *known = PyDict_GetItemWithError(out->known, (PyObject *)Py_TYPE(model));
+    if (known != NULL && !PyTuple_Check(known)) return put_encoded(out, known, model);
     if (known == NULL || PyTuple_GET_ITEM(known, 2) != Py_True) return 0;
     PyObject *names = PyTuple_GET_ITEM(known, 0), *fields = PyObject_GenericGetDict(model, NULL);
     int is_dataclass = PyTuple_GET_ITEM(known, 1) == Py_None; /* it has no unset fields to mark */
