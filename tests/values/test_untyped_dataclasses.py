@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 import rpcfw
-from rpcfw._core.codec import json_encoder, plan_of
+from rpcfw._core.codec import MessageError, json_encoder, plan_of
 from rpcfw._core.method_codec import ErrorCodec
 from rpcfw._core.result_copy import decode_copy, encode_copy, encode_copy_for_json
 from rpcfw._core.tree import node_of
@@ -47,6 +47,34 @@ class Annotating:
     password: Annotated[str, pydantic.PlainSerializer(lambda _: "***")] = SECRET
 
 
+@pydantic.dataclasses.dataclass
+class MaskingJson:
+    name: str = "ann"
+    password: str = SECRET
+
+    @pydantic.field_serializer("password", when_used="json")
+    def _mask(self, password: str) -> str:
+        return "***"
+
+
+@pydantic.dataclasses.dataclass
+class WritingJson:
+    password: str = SECRET
+
+    @pydantic.model_serializer(when_used="json")
+    def _write(self) -> dict[str, str]:
+        return {"name": "ann"}
+
+
+@pydantic.dataclasses.dataclass
+class ExcludingAndMaskingJson(MaskingJson):
+    token: str = Field(SECRET, exclude=True)
+
+
+class InheritingJson(MaskingJson):
+    pass
+
+
 @dataclasses.dataclass
 class Inheriting(Excluding):
     password: str = SECRET
@@ -69,7 +97,8 @@ class OpenModel(BaseModel, extra="allow"):
     pass
 
 
-USERS = pytest.mark.parametrize("cls", [Excluding, Masking, Annotating, Inheriting])
+JSON_USERS = [MaskingJson, WritingJson, ExcludingAndMaskingJson, InheritingJson]
+USERS = pytest.mark.parametrize("cls", [Excluding, Masking, Annotating, Inheriting, *JSON_USERS])
 PLACES = {
     "dict": (dict[str, Any], lambda user: {"a": 1, "users": [user] * 20}),
     "any": (Any, lambda user: user),
@@ -133,6 +162,46 @@ def test_a_declared_dataclass_beside_it_is_serialized_once():
         assert msgspec.json.decode(json_encoder(declared)(each)) == [sent, sent]
 
 
+def test_its_other_fields_keep_their_types_and_name_no_union_member():
+    @pydantic.dataclasses.dataclass
+    class Mixed(MaskingJson):
+        data: bytes = b"\xff"
+        box: Box | Masking = Box(1)
+
+    sent = {"name": "ann", "password": "***", "data": b"\xff", "box": {"data": 1}}
+    assert msgspec.msgpack.decode(plan_of(Any).encode(Mixed())) == sent
+
+
+@pytest.mark.parametrize("base", [Masking, Excluding])
+def test_a_subclass_with_more_fields_must_be_a_pydantic_dataclass(base):
+    standard = dataclasses.make_dataclass("Admin", [("level", int, 3)], bases=(base,))
+
+    @pydantic.dataclasses.dataclass
+    class Admin(base):
+        level: int = 3
+
+    declared = dict[str, Any]
+    for encode in [*encoders(declared), lambda value: encode_copy(declared, value)]:
+        with pytest.raises(
+            MessageError, match=r"level.*decorate Admin with pydantic\.dataclasses\.dataclass"
+        ):
+            encode({"user": standard()})
+        assert_hidden(encode({"user": Admin()}))
+        assert b"level" in encode({"user": Admin()})
+
+
+@pytest.mark.parametrize(
+    ("setting", "data", "text"),
+    [("utf8", b"ab", "ab"), ("base64", b"ab", "YWI="), ("base64", b"\xff", "_w==")],
+)
+def test_its_settings_decide_the_json_of_bytes(setting, data, text):
+    @pydantic.dataclasses.dataclass(config=pydantic.ConfigDict(ser_json_bytes=setting))
+    class File(Masking):
+        content: bytes = data
+
+    assert msgspec.json.decode(json_encoder(dict[str, Any])({"a": File()}))["a"]["content"] == text
+
+
 def test_other_records_are_sent_as_they_are():
     @pydantic.dataclasses.dataclass
     class Aliased:
@@ -144,8 +213,8 @@ def test_other_records_are_sent_as_they_are():
 
 
 async def test_callers_receive_what_pydantic_writes():
-    users = {"a": Excluding(), "b": Masking()}
-    sent = pydantic.TypeAdapter(dict[str, Any]).dump_python(users)
+    users = {"a": Excluding(), "b": Masking(), "c": MaskingJson()}
+    sent = pydantic.TypeAdapter(dict[str, Any]).dump_python(users, mode="json")
 
     @rpcfw.service("tests.Users")
     class Users:
