@@ -6,6 +6,7 @@ import gc
 import pytest
 
 import rpcfw
+import rpcfw.blocking
 from rpcfw.config import TrafficRules
 from rpcfw.middleware import Broadcast
 from rpcfw.registry import Registration, StaticRegistry
@@ -147,3 +148,25 @@ async def test_a_dropped_client_stays_connected_until_its_last_call_ends():
         fleet.desks["a"].gate.set()
         assert await call == "a"
         await asyncio.sleep(10)  # `virtual_time` checks that the client's tasks have ended
+
+
+def test_a_close_that_the_end_of_the_program_cancels_logs_no_destroyed_task(caplog):
+    @rpcfw.service
+    class Clock:
+        async def tick(self) -> None: ...
+
+    async def call_and_close(address, called):
+        async with rpcfw.connect(f"static://{address}") as client:
+            await client.stub(Clock).tick()
+            called.set()
+
+    async def main(address):
+        called = asyncio.Event()
+        closing = asyncio.create_task(call_and_close(address, called))
+        await called.wait()
+        assert not closing.done()
+
+    with rpcfw.blocking.serve(Clock(), listen="tcp://127.0.0.1:0") as server:
+        asyncio.run(main(server.endpoint.address.removeprefix("tcp://")))
+        gc.collect()
+    assert "destroyed" not in caplog.text
