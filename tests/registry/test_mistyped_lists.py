@@ -23,6 +23,7 @@ MISTYPED = [
     ("tcp://a:1?zone=a # old", "remove the space"),
     ("tcp://a:1?zone=a,", "remove the comma"),
     ("tcp://a:1?zone=a,weight=0", "separate options with &"),
+    ("tcp://a:1?zone=a, weight = 0", "separate options with &"),
     ("tcp://a:1?zone=a;weight=0", "separate options with &"),
     ("tcp://a:1?zone=a weight=0", "separate options with &"),
     ("tcp://a:1?zone=a?weight=0", "separate options with &"),

@@ -33,7 +33,7 @@ def typo_in_options(query: str) -> str:
         if value.endswith(","):
             return f"remove the comma at the end of {option!r}, or write it as %2C if it is part of a label"
         # The value itself may be a list of pairs, a path or a URL, as in `subject=CN=a,O=b`.
-        if joined := re.search(r"([,;?\s])", name) or re.match(r"[^=/]*([,;?\s])\w+=", value):
+        if joined := re.search(r"([,;?\s])", name) or re.match(r"[^=/]*([,;?\s])\w+\s*=", value):
             return (
                 f"separate options with & in {option!r}, "
                 f"or write {joined[1]!r} as %{ord(joined[1]):02X} if it is part of a label"

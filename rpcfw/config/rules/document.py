@@ -61,13 +61,13 @@ def _is_target(path: tuple[str, ...], table: dict[str, Any]) -> bool:
     """Return whether a table's path is that of a service or method, after an incomplete prefix."""
     names = [*itertools.dropwhile(lambda name: folded(name) in ("rpcfw", "rules", "services"), path)]
     is_typical = bool(_TYPICAL_TARGET.fullmatch(".".join(names)))
-    has_canary = "percent" in _child(table, "canary")
+    has_routing = "percent" in _child(table, "canary") or bool(_child(table, "disabled"))
     is_in_services = "services" in map(folded, path[: len(path) - len(names)])
     is_quoted = len(names) == 1 and "." in names[0]
     if is_in_services or is_quoted:
-        return is_typical or has_canary
+        return is_typical or has_routing
     # Names such as [Database] and [clients.Stock] are common in an application's settings.
-    return is_typical and has_canary
+    return is_typical and has_routing
 
 
 def _child(table: dict[str, Any], name: str) -> dict[str, Any]:

@@ -53,6 +53,7 @@ def test_an_edit_finds_an_address_in_either_spelling(tmp_path):
         ('["shop.Stock/count"]\nretries = 1', True),
         ('[rpcfw."shop.Stock"]\nretries = 1', True),
         ("[shop.Stock.canary]\npercent = 0\nversion = '2'", True),
+        ('[shop.Stock.disabled]\n"stock:1" = true', True),
         ('[rpcfw.rules.services.Prices]\nretries = 1\n[services."shop.Stock"]\nretries = 1', True),
         ('[rpcfw.rules.services."shop.Stock"]\ntimeout_s = 1', False),
         ("[rpcfw.rules.services.stock]\ncanary = {percent = 0, version = '2'}", False),
