@@ -1,6 +1,7 @@
 """SQLAlchemy's commit events, in a step and around `send`."""
 
 import contextlib
+import contextvars
 
 import pytest
 from sqlalchemy import event, text
@@ -219,6 +220,104 @@ async def test_an_error_of_a_listener_does_not_fail_a_step_that_has_committed(fi
         await pay(app, step)
     assert committed_cents(file) == 70
     assert "ZeroDivisionError" in caplog.text
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("body", [does_not_commit, commits, commits_and_cleans_up])
+async def test_the_cleanup_at_the_end_of_a_transaction_follows_its_commit(file, tmp_path, body, fails):
+    pending, done = {}, []
+
+    async def step(db):
+        sync = db.sync_session
+        event.listen(sync, "after_commit", lambda _: done.extend(pending.get(sync.get_transaction(), ())))
+        event.listen(sync, "after_transaction_end", lambda _, ended: pending.pop(ended, None))
+        await db.connection()
+        pending[sync.get_transaction()] = ["work"]
+        await body(db)
+        if fails:
+            raise Declined
+
+    async with App(file, tmp_path) as app:
+        with pytest.raises(Declined) if fails else contextlib.nullcontext():
+            await pay(app, step)
+    assert (done, pending) == ([] if fails else ["work"], {})
+
+
+async def test_a_commit_keeps_its_listeners_and_its_context(file, tmp_path):
+    tenant, seen = contextvars.ContextVar("tenant"), []
+
+    def note(session):
+        seen.append((session.scalar(text("SELECT 1")), tenant.get()))
+
+    async def step(db):
+        event.listen(db.sync_session, "after_commit", note)
+        for name in "ab":
+            token = tenant.set(name)
+            await db.commit()
+            tenant.reset(token)
+        event.remove(db.sync_session, "after_commit", note)
+
+    async with App(file, tmp_path) as app:
+        await pay(app, step)
+    assert seen == [(1, "a"), (1, "b")]
+
+
+async def test_an_error_of_a_listener_does_not_affect_the_other_commits(url, tmp_path, caplog):
+    def audit(session):
+        cents = session.info.pop("cents", None)
+        if cents == "fails":
+            session.execute(text("SELECT missing FROM account"))
+        elif cents:
+            session.add(Account(cents=cents))
+
+    async def step(db):
+        event.listen(db.sync_session, "after_commit", audit)
+        for cents in (1, "fails", 2):
+            db.info["cents"] = cents
+            await db.commit()
+
+    async with App(url, tmp_path) as app:
+        await pay(app, step)
+    assert committed_cents(url) == 73
+    assert "missing" in caplog.text
+
+
+async def test_a_listener_can_tell_a_savepoint_from_a_commit(file, tmp_path):
+    nested = []
+
+    async def step(db):
+        event.listen(
+            db.sync_session, "after_commit", lambda each: nested.append(each.in_nested_transaction())
+        )
+        async with db.begin_nested():
+            db.add(Account(cents=5))
+
+    async with App(file, tmp_path) as app:
+        await pay(app, step)
+    assert nested == [True, False]
+
+
+async def test_work_that_before_commit_has_moved_survives_a_rollback_listener(file, tmp_path):
+    pending, ready, done = [], [], []
+
+    def move(source, target):
+        target.extend(source)
+        source.clear()
+
+    async def step(db):
+        event.listen(db.sync_session, "before_commit", lambda _: move(pending, ready))
+        event.listen(db.sync_session, "after_commit", lambda _: move(ready, done))
+        event.listen(db.sync_session, "after_soft_rollback", lambda *_: pending.clear())
+        pending.append("kept")
+        await db.commit()
+        with contextlib.suppress(KeyError):
+            async with db.begin_nested():
+                pending.append("undone")
+                raise KeyError
+
+    async with App(file, tmp_path) as app:
+        await pay(app, step)
+    assert done == ["kept"]
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
