@@ -1,0 +1,55 @@
+"""Keeps the wait for a worker out of the timeout of a one-way call, whose caller would not learn that it expired."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from rpcfw._core.call import Call, enter_call, serving
+from rpcfw._core.results import context_of
+
+
+def thread_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
+    """Return a clock for durations in other threads. That of uvloop stands still while the loop is idle."""
+    return loop.time if getattr(loop, "is_simulated", False) else time.monotonic
+
+
+class PausedTimeout:
+    """Stops the timeout of a one-way call until `resume` is called. It has no effect on other calls."""
+
+    def __init__(self, call: Call) -> None:
+        self._context = context_of(call) if call.method.oneway else None
+        self._deadline = math.inf if self._context is None else self._context.deadline
+        if self._deadline != math.inf:
+            self._context.deadline = math.inf
+            self._loop = asyncio.get_running_loop()
+            self._clock = thread_clock(self._loop)
+            self._paused_at = self._clock()
+
+    def resume(self) -> float:
+        """Postpone the deadline by the length of the pause, and return that length. This may run in any thread."""
+        if self._deadline == math.inf:
+            return 0.0
+        waited_s = self._clock() - self._paused_at
+        if (call := serving()) is not None:  # the calls that the handler makes inherit this deadline
+            enter_call(replace(call, deadline=call.deadline + waited_s))
+        if (dispatcher := self._context.locate()[1]) is not None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                dispatcher.run_on_loop(lambda: self._enforce(dispatcher, self._deadline + waited_s))
+        return waited_s
+
+    def resume_with(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        """Resume the timeout, and call a function."""
+        self.resume()
+        return function(*arguments, **keywords)
+
+    def _enforce(self, dispatcher: Any, deadline: float) -> None:
+        if not self._context.ended:
+            self._context.deadline = deadline
+            dispatcher._track(self._context)
