@@ -158,7 +158,7 @@ class Assemblies:
             return True
         held = sum(each.held for each in self.by_stream.values())
         if held + size <= min(self.promised_bytes(), self._budget.limit):
-            self._budget.used += size
+            self._budget.take_anyway(size)
             assembly.held += size
             return True
         assembly.body = assembly.packed = None
