@@ -107,7 +107,7 @@ class ServerConnection(ServerRequests):
             self.session.start_compression(keeps_compressed=has_login)
         if self._table.has_one_way:
             answer = dataclasses.replace(answer, one_way_credit=self.allowance.window_bytes)
-            self.session.keep_promised(self.allowance.promised_bytes)
+            self.session.assemblies.promised_bytes = self.allowance.promised_bytes
         self.session.link.write(answer.pack())
         # Calls on references (tunnels) and the server's calls to itself keep working during a graceful shutdown.
         if self.dispatcher.draining and not (self.session.is_tunnel or self.is_local):

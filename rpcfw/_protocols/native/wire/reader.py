@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 
 from rpcfw._core.budget import LARGE_BYTES, Budget, EarlyMemory
 from rpcfw._core.speedups import Splitter
@@ -113,14 +112,14 @@ class FrameReader(Splitter):
         self.budget = budget
         # Limits the memory that is allocated before its data arrives. A peer earns more with each complete message.
         self._early = EarlyMemory(budget)
-        self._messages = Assemblies(
+        self.messages = Assemblies(
             max_message_bytes,
             max_assemblies,
             budget,
             self._early,
             of_arguments=self._is_server,
         )
-        self._assemblies = self._messages.by_stream
+        self._assemblies = self.messages.by_stream
         self._max_hello_bytes = max_frame_bytes if max_hello_bytes is None else max_hello_bytes
         self.parts = False
         self.head = b""
@@ -208,11 +207,7 @@ class FrameReader(Splitter):
 
     def drop(self, stream: int) -> None:
         """Discard a partly received message after its stream was reset."""
-        self._messages.drop(stream)
-
-    def keep_promised(self, promised_bytes: Callable[[], int]) -> None:
-        """Receive chunked messages of up to the returned total size even if the budget is exhausted."""
-        self._messages.promised_bytes = promised_bytes
+        self.messages.drop(stream)
 
     @property
     def progress(self) -> int:
@@ -222,8 +217,8 @@ class FrameReader(Splitter):
         """
         # Adding 1 or the number of messages keeps the counter above 0 if only a header has arrived.
         if self._body is not None:
-            return 1 + self._body_filled + self._messages.filled
-        return len(self._assemblies) + self._messages.filled
+            return 1 + self._body_filled + self.messages.filled
+        return len(self._assemblies) + self.messages.filled
 
     @property
     def is_in_large_message(self) -> bool:
@@ -380,9 +375,9 @@ class FrameReader(Splitter):
         # buffer is allocated.
         length, kind, flags, _, stream, extra = header
         if kind == CHUNK and stream not in self._assemblies:
-            self._messages.begin(stream, extra, first, may_part=self.parts)
+            self.messages.begin(stream, extra, first, may_part=self.parts)
         if stream in self._assemblies and kind in _MESSAGE_FRAMES:
-            return self._messages.place(stream, kind, length)
+            return self.messages.place(stream, kind, length)
         may_part = (
             self.parts
             and length >= LARGE_BYTES
