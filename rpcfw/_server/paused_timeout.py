@@ -24,8 +24,8 @@ class PausedTimeout:
     """Stops the timeout of a one-way call until `resume` is called. It has no effect on other calls."""
 
     def __init__(self, call: Call) -> None:
-        self._context = context_of(call) if call.method.oneway else None
-        self._deadline = math.inf if self._context is None else self._context.deadline
+        self._context = context_of(call if call.method.oneway else None)
+        self._deadline: float = getattr(self._context, "deadline", math.inf)
         if self._deadline != math.inf:
             self._context.deadline = math.inf
             self._loop = asyncio.get_running_loop()
