@@ -187,9 +187,19 @@ def test_a_stored_value_is_converted_to_a_new_annotation(old, value, new, expect
 
 
 @pytest.mark.parametrize(("declared", "value"), [(list[str], ["tea"]), (Item, Item())])
-def test_a_stored_value_that_does_not_fit_a_new_annotation_is_discarded(declared, value, caplog):
-    assert restarted(stored(declared, value), holder(int, 7))._value == 7
-    assert "the stored values of Holder._value are discarded" in caplog.text
+def test_a_stored_value_that_does_not_fit_a_new_annotation_is_not_loaded(declared, value, caplog):
+    model = stored(declared, value)
+    with pytest.raises(ValueError, match=r"Holder\._value.*restore the annotation.*remove the attribute"):
+        restarted(model, holder(int, 7))
+    assert restarted(model, holder(declared, None))._value == value
+    assert not hasattr(restarted(model, meter()), "_value")
+    assert "the stored values of Meter._value are discarded" in caplog.text
+
+
+def test_a_new_required_field_inside_a_private_attribute_is_not_loaded():
+    required = pydantic.create_model("Item", name=(str, ""), at=(int, ...))
+    with pytest.raises(ValueError, match=r"(?s)Holder\._value.*\bat\b.*restore the annotation"):
+        restarted(stored(list[Item], [Item()]), holder(list[required], []))
 
 
 def test_a_value_that_has_never_fitted_its_annotation_is_restored_exactly():
@@ -341,6 +351,8 @@ def test_a_shared_object_stays_shared_or_is_converted_when_its_annotation_change
     widened = restarted(old, cart(list[int] | None))
     assert widened._seen is widened.prices
     assert restarted(old, cart(set[int]))._seen == {1}
+    with pytest.raises(ValueError, match=r"Cart\._seen.*restore the annotation"):
+        restarted(old, cart(str))
 
 
 def test_a_model_inside_a_private_attribute_can_lose_one(caplog):

@@ -215,8 +215,8 @@ class StateCorrector(Corrector):
         super().__init__(attributes, outdated)
         self._has_changed, self._classes_of = has_changed, classes_of
         self._renames: list[Rename] = []
-        # The model, the name and the initial value of each restored private attribute whose type has changed.
-        self._retyped: list[tuple[Any, str, Any]] = []
+        # The model and the name of each restored private attribute whose type has changed.
+        self._retyped: list[tuple[Any, str]] = []
         self._gained_by: Callable[[str, type, bool], list[str]] = functools.cache(self._find_gained)
 
     def apply_all(self, corrections: list[Correction]) -> list[Rename]:
@@ -229,8 +229,8 @@ class StateCorrector(Corrector):
                 for place in filter(_is_private, places[1:]):
                     self._restore(place, kind, places[0])
             self.apply(kind, data, places)
-        for model, name, initial in self._retyped:
-            _convert(model, name, initial)
+        for model, name in self._retyped:
+            _convert(model, name)
         return self._renames
 
     def _restore(self, place: Place, kind: str, data: Any) -> None:
@@ -247,14 +247,15 @@ class StateCorrector(Corrector):
         held = getattr(model, _PRIVATE)
         is_retyped = self._has_changed.get(_path(place[0], name), False)
         if kind == _DECLARED:
-            if _assign(model, name, data) and is_retyped:
+            _assign(model, name, data)
+            if is_retyped:
                 self._renames += find_renames(_type_of(model, name), data)
             return
-        initial = held.get(name, MISSING)
         held[name] = shared if kind == SHARED else msgspec.msgpack.decode(data[0], type=DATA_TYPES[data[1]])
         # Converting a shared object would copy it, so only its class is checked. Other data is always converted.
-        if is_retyped and not _admits(model, name, type(shared) if kind == SHARED else object):
-            self._retyped.append((model, name, initial))
+        cls = type(shared) if kind == SHARED else object
+        if is_retyped and not _admits(_hints_of(type(model)).get(name, Any), cls):
+            self._retyped.append((model, name))
 
     def _discard(self, place: Place, model: Any, shared: Any) -> None:
         """Handle a stored private attribute that its class no longer has."""
@@ -263,7 +264,8 @@ class StateCorrector(Corrector):
         if _path(attribute, name) in self._has_changed:
             gained = self._gained_by(attribute, type(model), _PRIVATE in place[:-2])
         if not gained:
-            _warn_of_discarded(model, name)
+            owner = type(model).__name__
+            warn_once(f"the stored values of {owner}.{name} are discarded, because it is gone")
         # A class may derive a shared object again under its new name.
         elif not any(getattr(model, each, None) is shared for each in gained):
             self._renames.append(Rename(type(model).__name__, name, gained[0]))
@@ -283,38 +285,36 @@ def _is_private(place: Place) -> bool:
     return place[-2:-1] == [_PRIVATE]
 
 
-def _admits(model: Any, name: str, cls: type) -> bool:
-    """Return whether the annotation of a private attribute admits all instances of a class."""
-    node = node_of(_hints_of(type(model)).get(name, Any))
+def _admits(declared: object, cls: type) -> bool:
+    """Return whether an annotation admits all instances of a class."""
+    node = node_of(declared)
     return any(each.cls in cls.__mro__ for each in (node.members if isinstance(node, Union) else [node]))
 
 
-def _assign(model: Any, name: str, encoded: Any) -> bool:
-    """Decode a private attribute as its declared type, and return whether that succeeded."""
+def _assign(model: Any, name: str, encoded: Any) -> None:
+    """Decode a private attribute as its declared type. Raises `ValueError` if the value does not fit."""
     try:
         getattr(model, _PRIVATE)[name] = values.decode(name, _type_of(model, name), encoded)
-    except ValueError:
-        _warn_of_discarded(model, name)
-        return False
-    return True
+    except ValueError as error:
+        raise _mismatch(model, name, error) from error
 
 
-def _convert(model: Any, name: str, initial: Any) -> None:
-    """Convert a private attribute to its annotation, or else reset it to `initial`."""
+def _convert(model: Any, name: str) -> None:
+    """Convert a private attribute to its annotation. Raises `ValueError` if the value does not fit."""
     held = getattr(model, _PRIVATE)
-    value = held.pop(name)
-    if initial is not MISSING:
-        held[name] = initial
+    value = held[name]
     try:
         encoded = values.encode(name, Any, value)
-    except ValueError:  # a shared object may be of any class
-        _warn_of_discarded(model, name)
-        return
+    except ValueError as error:  # a shared object may be of any class
+        raise _mismatch(model, name, error) from error
+    _assign(model, name, encoded)
     # Keep an equal value, because it may have details that decoding omits, such as the name of a time zone.
-    if _assign(model, name, encoded) and type(held[name]) is type(value) and held[name] == value:
+    if type(held[name]) is type(value) and held[name] == value:
         held[name] = value
 
 
-def _warn_of_discarded(model: Any, name: str) -> None:
-    owner = type(model).__name__
-    warn_once(f"the stored values of {owner}.{name} are discarded, because it is gone or has another type")
+def _mismatch(model: Any, name: str, error: ValueError) -> ValueError:
+    return ValueError(
+        f"the snapshot does not match the private attribute {type(model).__name__}.{name}: {error}; "
+        "restore the annotation and the classes in it, or remove the attribute to discard its values"
+    )
