@@ -284,6 +284,48 @@ def test_a_rename_inside_a_private_attribute_is_not_loaded(old, new):
         restarted(stored(cls, inner), holder(meter("id", new), None))
 
 
+def gaining(name, declared):
+    body = {"__annotations__": {name: declared}, "__module__": __name__, name: None}
+    return type("Holder", (pydantic.BaseModel,), body)
+
+
+@pytest.mark.parametrize("new", ["note", "_note"])
+@pytest.mark.parametrize(("declared", "value"), [(int, 3), (list[int], [3]), (Item, Item())])
+def test_a_private_attribute_can_be_removed_beside_a_new_name_that_cannot_hold_it(
+    declared, value, new, caplog
+):
+    model = stored(declared, value)
+    assert getattr(restarted(model, gaining(new, str | None)), new) is None
+    assert "the stored values of Holder._value are discarded" in caplog.text
+    with pytest.raises(ValueError, match=f"'_value' and without '{new}'"):
+        restarted(model, gaining(new, declared | None))
+
+
+def test_a_shared_object_is_only_lost_to_a_new_name_that_can_hold_it(caplog):
+    def load_as(declared):
+        classes = holder(Item | None, None), gaining("_note", declared)
+        old, new = (machine_of(item=list[Item], holders=list[cls]) for cls in classes)
+        old.instance.item.append(Item())
+        old.instance.holders.append(model := classes[0]())
+        model._value = old.instance.item[0]
+        new.load(old.save())
+
+    load_as(str | None)
+    assert "the stored values of Holder._value are discarded" in caplog.text
+    for declared in Item | None, Any:
+        with pytest.raises(ValueError, match="'_value' and without '_note'"):
+            load_as(declared)
+
+
+def test_an_unrelated_field_can_be_added_after_a_private_attribute_is_removed(caplog):
+    (model := meter("id", "_total")())._total = 3
+    with pytest.raises(ValueError, match="first deploy a version that has neither") as caught:
+        restarted(model, meter("id", "count"))
+    assert "msgspec.field" not in str(caught.value)
+    assert restarted(restarted(model, meter("id")), meter("id", "count")).count == 0
+    assert "the stored values of Meter._total are discarded" in caplog.text
+
+
 def test_a_derived_attribute_can_be_renamed():
     class Renamed(pydantic.BaseModel):
         items: list[Item] = []

@@ -23,6 +23,7 @@ from rpcfw._core.renames import Rename, field_lists, find_renames
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Union, node_of
 from rpcfw._core.tree.classes import per_class
+from rpcfw.errors import InterfaceError
 from rpcfw.raft.services import values
 from rpcfw.raft.services.corrections import (
     DATA_TYPES,
@@ -197,6 +198,17 @@ def _as_declared(model: Any, name: str, value: Any, _derived: Any) -> _Way:
 # ---------------------------------------------------------------------------------------------------- loading
 
 
+class PrivateRename(Rename):
+    """A rename whose old name is a private attribute, which no validator or alias can read."""
+
+    def advice(self) -> str:
+        """Return how to keep or discard the stored values."""
+        return (
+            "to keep the values, declare the old name again, copy them in a command, stop gracefully, and then "
+            "remove it. To discard them, first deploy a version that has neither name"
+        )
+
+
 class StateCorrector(Corrector):
     """Applies the result of `state_corrections`, possibly to the models of another version.
 
@@ -217,7 +229,7 @@ class StateCorrector(Corrector):
         self._renames: list[Rename] = []
         # The model and the name of each restored private attribute whose type has changed.
         self._retyped: list[tuple[Any, str]] = []
-        self._gained_by: Callable[[str, type, bool], list[str]] = functools.cache(self._find_gained)
+        self._gained_by: Callable[[str, type, bool], dict[str, Any]] = functools.cache(self._find_gained)
 
     def apply_all(self, corrections: list[Correction]) -> list[Rename]:
         """Apply a snapshot's corrections. Return the renames that would lose the values of private attributes."""
@@ -242,7 +254,8 @@ class StateCorrector(Corrector):
             return
         name = place[-1]
         if name not in _names_of(type(model)):
-            self._discard(place, model, shared)
+            encoded = data[0] if kind == "data" else data
+            self._discard(place, model, shared, encoded)
             return
         held = getattr(model, _PRIVATE)
         is_retyped = self._has_changed.get(_path(place[0], name), False)
@@ -257,28 +270,42 @@ class StateCorrector(Corrector):
         if is_retyped and not _admits(_hints_of(type(model)).get(name, Any), cls):
             self._retyped.append((model, name))
 
-    def _discard(self, place: Place, model: Any, shared: Any) -> None:
-        """Handle a stored private attribute that its class no longer has."""
+    def _discard(self, place: Place, model: Any, shared: Any, encoded: Any) -> None:
+        """Handle a stored private attribute that its class no longer has. Its value is `shared`, or else `encoded`."""
         attribute, name = place[0], place[-1]
-        gained = []
+        owner = type(model).__name__
+        gained = {}
         if _path(attribute, name) in self._has_changed:
             gained = self._gained_by(attribute, type(model), _PRIVATE in place[:-2])
-        if not gained:
-            owner = type(model).__name__
+        fitting = [each for each, declared in gained.items() if _could_hold(declared, shared, encoded)]
+        if not fitting:
             warn_once(f"the stored values of {owner}.{name} are discarded, because it is gone")
         # A class may derive a shared object again under its new name.
         elif not any(getattr(model, each, None) is shared for each in gained):
-            self._renames.append(Rename(type(model).__name__, name, gained[0]))
+            self._renames.append(PrivateRename(owner, name, fitting[0]))
 
-    def _find_gained(self, attribute: str, cls: type, is_in_private: bool) -> list[str]:
-        """Return the private attributes and fields that a class has gained."""
-        gained = [name for name in _names_of(cls) if _path(attribute, name) not in self._has_changed]
-        if is_in_private:  # a snapshot does not list the fields of such a class
-            return gained
-        fields = set[str]().union(*field_lists(cls)[:1])
-        # Classes are stored without their names, so the writer's version is the one with the most similar fields.
-        stored = min(self._classes_of(attribute), key=lambda each: len(each ^ fields), default=set[str]())
-        return gained + sorted(fields - stored)
+    def _find_gained(self, attribute: str, cls: type, is_in_private: bool) -> dict[str, Any]:
+        """Return the private attributes and fields that a class has gained, with their types."""
+        names = [name for name in _names_of(cls) if _path(attribute, name) not in self._has_changed]
+        if not is_in_private:  # a snapshot does not list the fields of such a class
+            fields = set[str]().union(*field_lists(cls)[:1])
+            # Classes are stored without their names, so the writer's version is the one with the most similar fields.
+            stored = min(self._classes_of(attribute), key=lambda each: len(each ^ fields), default=set[str]())
+            names += sorted(fields - stored)
+        return {name: _hints_of(cls).get(name, Any) for name in names}
+
+
+def _could_hold(declared: object, shared: Any, encoded: Any) -> bool:
+    """Return whether a type fits a stored value, which is `shared`, or else `encoded`."""
+    if _admits(declared, object if shared is MISSING else type(shared)):
+        return True
+    try:
+        values.decode(
+            "value", declared, encoded if shared is MISSING else values.encode("value", Any, shared)
+        )
+    except (ValueError, InterfaceError):  # a private attribute may have a type that cannot be decoded
+        return False
+    return True
 
 
 def _is_private(place: Place) -> bool:
