@@ -369,6 +369,31 @@ async def test_a_rolling_upgrade_gives_all_members_the_same_new_private_attribut
 
 
 @simulated(3)
+async def test_a_rolling_upgrade_that_changes_a_default_leaves_all_members_the_same_value(cluster):
+    class Meter(pydantic.BaseModel):
+        _hits: int = 10
+
+    await cluster.deploy(meters(meter("_hits")))
+    await cluster.call("view")
+    for number in range(3):
+        await cluster.deploy(meters(Meter), number)
+        await cluster.call("hit")
+    assert await cluster.view() == 13
+
+
+def test_only_a_default_that_could_be_stored_is_described():
+    def layouts(default):
+        return private_attributes.private_layouts("items", holder(Any, default))
+
+    assert layouts({1, 9}) == layouts({9, 1}) != layouts({1})
+    assert layouts(random.Random(1)) == layouts(random.Random(2))
+
+
+def test_a_new_default_does_not_convert_a_stored_value():
+    assert restarted(stored(list[int], {1}), holder(list[int], []))._value == {1}
+
+
+@simulated(3)
 async def test_a_cache_that_a_read_fills_does_not_stop_a_member(cluster):
     await cluster.deploy(service := meters(meter("_hits", "_cache")))
     await cluster.call("fill", at=1)

@@ -1,6 +1,7 @@
 """A replicated service loads `service1`: a snapshot with field lists and private attributes, and a later log entry.
 
 `service2` has the same state, and also the origins of its private attributes.
+`service3` adds the origins of their defaults.
 
 Never regenerate these files. Add a folder for each new format.
 """
@@ -56,4 +57,13 @@ def test_the_origins_of_private_attributes_are_read() -> None:
     [used] = machine.instance.vouchers
     assert (used._uses, used._shops, used._last_owner) == (2, {"north"}, Owner(name="Ada"))
     assert machine.attributes.origins["vouchers:_uses"].since == 1_800_000_000
+    assert machine.attributes.needs_snapshot  # to store the origins of the defaults
+
+
+def test_the_origins_of_private_defaults_are_read() -> None:
+    machine = ServiceMachine(Vouchers)
+    machine.load((SAMPLES.with_name("service3") / "snapshot").read_bytes())
+    [used] = machine.instance.vouchers
+    assert (used._uses, used._shops, used._last_owner) == (2, {"north"}, Owner(name="Ada"))
+    assert machine.attributes.origins["vouchers:_uses="].since == 1_800_000_001
     assert not machine.attributes.needs_snapshot

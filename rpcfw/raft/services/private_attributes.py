@@ -24,6 +24,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Union, node_of
 from rpcfw._core.tree.classes import per_class
 from rpcfw.errors import InterfaceError
+from rpcfw.middleware.idempotency.digest import digest_of
 from rpcfw.raft.services import values
 from rpcfw.raft.services.corrections import (
     DATA_TYPES,
@@ -46,15 +47,32 @@ _DECLARED = "declared"
 
 
 def private_layouts(attribute: str, declared: object) -> dict[str, str]:
-    """Describe the type of each private attribute inside an attribute of a service, by a path such as `carts:_seen`."""
+    """Describe the private attributes inside an attribute of a service.
+
+    A path such as `carts:_seen` has the type, and `carts:_seen=` the default. A value that equals the default is not
+    stored, so a new default changes the state, and members must copy it.
+    """
     found = collections.defaultdict[str, set[str]](set)
     nodes = [*node_of(declared).walk()]
     for node in nodes:  # also visits the nodes that the loop appends
         for name in _names_of(node.cls):
             hint = _hints_of(node.cls).get(name, Any)
             found[_path(attribute, name)].add(description_of(hint))
+            found[_path(attribute, f"{name}=")].add(_description_of_default(node.cls, name, hint))
             nodes += [each for each in node_of(hint).walk() if each not in nodes]
     return {path: " ".join(sorted(descriptions)) for path, descriptions in found.items()}
+
+
+def _description_of_default(cls: Any, name: str, declared: Any) -> str:
+    """Return a checksum of a default. A factory is not called, because its results may differ between members."""
+    default = cls.__private_attributes__[name].default
+    try:
+        values.encode(name, declared, default)
+        return digest_of((default,), generated=False).hex()
+    except (
+        Exception
+    ):  # an object that is not data, such as a random generator, may differ between members too
+        return ""
 
 
 def _path(attribute: str, name: str) -> str:
