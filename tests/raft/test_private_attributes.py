@@ -187,9 +187,19 @@ def test_a_stored_value_is_converted_to_a_new_annotation(old, value, new, expect
 
 
 @pytest.mark.parametrize(("declared", "value"), [(list[str], ["tea"]), (Item, Item())])
-def test_a_stored_value_that_does_not_fit_a_new_annotation_is_discarded(declared, value, caplog):
-    assert restarted(stored(declared, value), holder(int, 7))._value == 7
-    assert "the stored values of Holder._value are discarded" in caplog.text
+def test_a_stored_value_that_does_not_fit_a_new_annotation_is_not_loaded(declared, value, caplog):
+    model = stored(declared, value)
+    with pytest.raises(ValueError, match=r"Holder\._value.*restore the annotation.*remove the attribute"):
+        restarted(model, holder(int, 7))
+    assert restarted(model, holder(declared, None))._value == value
+    assert not hasattr(restarted(model, meter()), "_value")
+    assert "the stored values of Meter._value are discarded" in caplog.text
+
+
+def test_a_new_required_field_inside_a_private_attribute_is_not_loaded():
+    required = pydantic.create_model("Item", name=(str, ""), at=(int, ...))
+    with pytest.raises(ValueError, match=r"(?s)Holder\._value.*\bat\b.*restore the annotation"):
+        restarted(stored(list[Item], [Item()]), holder(list[required], []))
 
 
 def test_a_value_that_has_never_fitted_its_annotation_is_restored_exactly():
@@ -274,6 +284,48 @@ def test_a_rename_inside_a_private_attribute_is_not_loaded(old, new):
         restarted(stored(cls, inner), holder(meter("id", new), None))
 
 
+def gaining(name, declared):
+    body = {"__annotations__": {name: declared}, "__module__": __name__, name: None}
+    return type("Holder", (pydantic.BaseModel,), body)
+
+
+@pytest.mark.parametrize("new", ["note", "_note"])
+@pytest.mark.parametrize(("declared", "value"), [(int, 3), (list[int], [3]), (Item, Item())])
+def test_a_private_attribute_can_be_removed_beside_a_new_name_that_cannot_hold_it(
+    declared, value, new, caplog
+):
+    model = stored(declared, value)
+    assert getattr(restarted(model, gaining(new, str | None)), new) is None
+    assert "the stored values of Holder._value are discarded" in caplog.text
+    with pytest.raises(ValueError, match=f"'_value' and without '{new}'"):
+        restarted(model, gaining(new, declared | None))
+
+
+def test_a_shared_object_is_only_lost_to_a_new_name_that_can_hold_it(caplog):
+    def load_as(declared):
+        classes = holder(Item | None, None), gaining("_note", declared)
+        old, new = (machine_of(item=list[Item], holders=list[cls]) for cls in classes)
+        old.instance.item.append(Item())
+        old.instance.holders.append(model := classes[0]())
+        model._value = old.instance.item[0]
+        new.load(old.save())
+
+    load_as(str | None)
+    assert "the stored values of Holder._value are discarded" in caplog.text
+    for declared in Item | None, Any:
+        with pytest.raises(ValueError, match="'_value' and without '_note'"):
+            load_as(declared)
+
+
+def test_an_unrelated_field_can_be_added_after_a_private_attribute_is_removed(caplog):
+    (model := meter("id", "_total")())._total = 3
+    with pytest.raises(ValueError, match="first deploy a version that has neither") as caught:
+        restarted(model, meter("id", "count"))
+    assert "msgspec.field" not in str(caught.value)
+    assert restarted(restarted(model, meter("id")), meter("id", "count")).count == 0
+    assert "the stored values of Meter._total are discarded" in caplog.text
+
+
 def test_a_derived_attribute_can_be_renamed():
     class Renamed(pydantic.BaseModel):
         items: list[Item] = []
@@ -317,6 +369,31 @@ async def test_a_rolling_upgrade_gives_all_members_the_same_new_private_attribut
 
 
 @simulated(3)
+async def test_a_rolling_upgrade_that_changes_a_default_leaves_all_members_the_same_value(cluster):
+    class Meter(pydantic.BaseModel):
+        _hits: int = 10
+
+    await cluster.deploy(meters(meter("_hits")))
+    await cluster.call("view")
+    for number in range(3):
+        await cluster.deploy(meters(Meter), number)
+        await cluster.call("hit")
+    assert await cluster.view() == 13
+
+
+def test_only_a_default_that_could_be_stored_is_described():
+    def layouts(default):
+        return private_attributes.private_layouts("items", holder(Any, default))
+
+    assert layouts({1, 9}) == layouts({9, 1}) != layouts({1})
+    assert layouts(random.Random(1)) == layouts(random.Random(2))
+
+
+def test_a_new_default_does_not_convert_a_stored_value():
+    assert restarted(stored(list[int], {1}), holder(list[int], []))._value == {1}
+
+
+@simulated(3)
 async def test_a_cache_that_a_read_fills_does_not_stop_a_member(cluster):
     await cluster.deploy(service := meters(meter("_hits", "_cache")))
     await cluster.call("fill", at=1)
@@ -341,6 +418,8 @@ def test_a_shared_object_stays_shared_or_is_converted_when_its_annotation_change
     widened = restarted(old, cart(list[int] | None))
     assert widened._seen is widened.prices
     assert restarted(old, cart(set[int]))._seen == {1}
+    with pytest.raises(ValueError, match=r"Cart\._seen.*restore the annotation"):
+        restarted(old, cart(str))
 
 
 def test_a_model_inside_a_private_attribute_can_lose_one(caplog):

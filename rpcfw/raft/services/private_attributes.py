@@ -23,6 +23,8 @@ from rpcfw._core.renames import Rename, field_lists, find_renames
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Union, node_of
 from rpcfw._core.tree.classes import per_class
+from rpcfw.errors import InterfaceError
+from rpcfw.middleware.idempotency.digest import digest_of
 from rpcfw.raft.services import values
 from rpcfw.raft.services.corrections import (
     DATA_TYPES,
@@ -45,15 +47,32 @@ _DECLARED = "declared"
 
 
 def private_layouts(attribute: str, declared: object) -> dict[str, str]:
-    """Describe the type of each private attribute inside an attribute of a service, by a path such as `carts:_seen`."""
+    """Describe the private attributes inside an attribute of a service.
+
+    A path such as `carts:_seen` has the type, and `carts:_seen=` the default. A value that equals the default is not
+    stored, so a new default changes the state, and members must copy it.
+    """
     found = collections.defaultdict[str, set[str]](set)
     nodes = [*node_of(declared).walk()]
     for node in nodes:  # also visits the nodes that the loop appends
         for name in _names_of(node.cls):
             hint = _hints_of(node.cls).get(name, Any)
             found[_path(attribute, name)].add(description_of(hint))
+            found[_path(attribute, f"{name}=")].add(_description_of_default(node.cls, name, hint))
             nodes += [each for each in node_of(hint).walk() if each not in nodes]
     return {path: " ".join(sorted(descriptions)) for path, descriptions in found.items()}
+
+
+def _description_of_default(cls: Any, name: str, declared: Any) -> str:
+    """Return a checksum of a default. A factory is not called, because its results may differ between members."""
+    default = cls.__private_attributes__[name].default
+    try:
+        values.encode(name, declared, default)
+        return digest_of((default,), generated=False).hex()
+    except (
+        Exception
+    ):  # an object that is not data, such as a random generator, may differ between members too
+        return ""
 
 
 def _path(attribute: str, name: str) -> str:
@@ -197,6 +216,17 @@ def _as_declared(model: Any, name: str, value: Any, _derived: Any) -> _Way:
 # ---------------------------------------------------------------------------------------------------- loading
 
 
+class PrivateRename(Rename):
+    """A rename whose old name is a private attribute, which no validator or alias can read."""
+
+    def advice(self) -> str:
+        """Return how to keep or discard the stored values."""
+        return (
+            "to keep the values, declare the old name again, copy them in a command, stop gracefully, and then "
+            "remove it. To discard them, first deploy a version that has neither name"
+        )
+
+
 class StateCorrector(Corrector):
     """Applies the result of `state_corrections`, possibly to the models of another version.
 
@@ -215,9 +245,9 @@ class StateCorrector(Corrector):
         super().__init__(attributes, outdated)
         self._has_changed, self._classes_of = has_changed, classes_of
         self._renames: list[Rename] = []
-        # The model, the name and the initial value of each restored private attribute whose type has changed.
-        self._retyped: list[tuple[Any, str, Any]] = []
-        self._gained_by: Callable[[str, type, bool], list[str]] = functools.cache(self._find_gained)
+        # The model and the name of each restored private attribute whose type has changed.
+        self._retyped: list[tuple[Any, str]] = []
+        self._gained_by: Callable[[str, type, bool], dict[str, Any]] = functools.cache(self._find_gained)
 
     def apply_all(self, corrections: list[Correction]) -> list[Rename]:
         """Apply a snapshot's corrections. Return the renames that would lose the values of private attributes."""
@@ -229,8 +259,8 @@ class StateCorrector(Corrector):
                 for place in filter(_is_private, places[1:]):
                     self._restore(place, kind, places[0])
             self.apply(kind, data, places)
-        for model, name, initial in self._retyped:
-            _convert(model, name, initial)
+        for model, name in self._retyped:
+            _convert(model, name)
         return self._renames
 
     def _restore(self, place: Place, kind: str, data: Any) -> None:
@@ -242,79 +272,94 @@ class StateCorrector(Corrector):
             return
         name = place[-1]
         if name not in _names_of(type(model)):
-            self._discard(place, model, shared)
+            encoded = data[0] if kind == "data" else data
+            self._discard(place, model, shared, encoded)
             return
         held = getattr(model, _PRIVATE)
         is_retyped = self._has_changed.get(_path(place[0], name), False)
         if kind == _DECLARED:
-            if _assign(model, name, data) and is_retyped:
+            _assign(model, name, data)
+            if is_retyped:
                 self._renames += find_renames(_type_of(model, name), data)
             return
-        initial = held.get(name, MISSING)
         held[name] = shared if kind == SHARED else msgspec.msgpack.decode(data[0], type=DATA_TYPES[data[1]])
         # Converting a shared object would copy it, so only its class is checked. Other data is always converted.
-        if is_retyped and not _admits(model, name, type(shared) if kind == SHARED else object):
-            self._retyped.append((model, name, initial))
+        cls = type(shared) if kind == SHARED else object
+        if is_retyped and not _admits(_hints_of(type(model)).get(name, Any), cls):
+            self._retyped.append((model, name))
 
-    def _discard(self, place: Place, model: Any, shared: Any) -> None:
-        """Handle a stored private attribute that its class no longer has."""
+    def _discard(self, place: Place, model: Any, shared: Any, encoded: Any) -> None:
+        """Handle a stored private attribute that its class no longer has. Its value is `shared`, or else `encoded`."""
         attribute, name = place[0], place[-1]
-        gained = []
+        owner = type(model).__name__
+        gained = {}
         if _path(attribute, name) in self._has_changed:
             gained = self._gained_by(attribute, type(model), _PRIVATE in place[:-2])
-        if not gained:
-            _warn_of_discarded(model, name)
+        fitting = [each for each, declared in gained.items() if _could_hold(declared, shared, encoded)]
+        if not fitting:
+            warn_once(f"the stored values of {owner}.{name} are discarded, because it is gone")
         # A class may derive a shared object again under its new name.
         elif not any(getattr(model, each, None) is shared for each in gained):
-            self._renames.append(Rename(type(model).__name__, name, gained[0]))
+            self._renames.append(PrivateRename(owner, name, fitting[0]))
 
-    def _find_gained(self, attribute: str, cls: type, is_in_private: bool) -> list[str]:
-        """Return the private attributes and fields that a class has gained."""
-        gained = [name for name in _names_of(cls) if _path(attribute, name) not in self._has_changed]
-        if is_in_private:  # a snapshot does not list the fields of such a class
-            return gained
-        fields = set[str]().union(*field_lists(cls)[:1])
-        # Classes are stored without their names, so the writer's version is the one with the most similar fields.
-        stored = min(self._classes_of(attribute), key=lambda each: len(each ^ fields), default=set[str]())
-        return gained + sorted(fields - stored)
+    def _find_gained(self, attribute: str, cls: type, is_in_private: bool) -> dict[str, Any]:
+        """Return the private attributes and fields that a class has gained, with their types."""
+        names = [name for name in _names_of(cls) if _path(attribute, name) not in self._has_changed]
+        if not is_in_private:  # a snapshot does not list the fields of such a class
+            fields = set[str]().union(*field_lists(cls)[:1])
+            # Classes are stored without their names, so the writer's version is the one with the most similar fields.
+            stored = min(self._classes_of(attribute), key=lambda each: len(each ^ fields), default=set[str]())
+            names += sorted(fields - stored)
+        return {name: _hints_of(cls).get(name, Any) for name in names}
+
+
+def _could_hold(declared: object, shared: Any, encoded: Any) -> bool:
+    """Return whether a type fits a stored value, which is `shared`, or else `encoded`."""
+    if _admits(declared, object if shared is MISSING else type(shared)):
+        return True
+    try:
+        values.decode(
+            "value", declared, encoded if shared is MISSING else values.encode("value", Any, shared)
+        )
+    except (ValueError, InterfaceError):  # a private attribute may have a type that cannot be decoded
+        return False
+    return True
 
 
 def _is_private(place: Place) -> bool:
     return place[-2:-1] == [_PRIVATE]
 
 
-def _admits(model: Any, name: str, cls: type) -> bool:
-    """Return whether the annotation of a private attribute admits all instances of a class."""
-    node = node_of(_hints_of(type(model)).get(name, Any))
+def _admits(declared: object, cls: type) -> bool:
+    """Return whether an annotation admits all instances of a class."""
+    node = node_of(declared)
     return any(each.cls in cls.__mro__ for each in (node.members if isinstance(node, Union) else [node]))
 
 
-def _assign(model: Any, name: str, encoded: Any) -> bool:
-    """Decode a private attribute as its declared type, and return whether that succeeded."""
+def _assign(model: Any, name: str, encoded: Any) -> None:
+    """Decode a private attribute as its declared type. Raises `ValueError` if the value does not fit."""
     try:
         getattr(model, _PRIVATE)[name] = values.decode(name, _type_of(model, name), encoded)
-    except ValueError:
-        _warn_of_discarded(model, name)
-        return False
-    return True
+    except ValueError as error:
+        raise _mismatch(model, name, error) from error
 
 
-def _convert(model: Any, name: str, initial: Any) -> None:
-    """Convert a private attribute to its annotation, or else reset it to `initial`."""
+def _convert(model: Any, name: str) -> None:
+    """Convert a private attribute to its annotation. Raises `ValueError` if the value does not fit."""
     held = getattr(model, _PRIVATE)
-    value = held.pop(name)
-    if initial is not MISSING:
-        held[name] = initial
+    value = held[name]
     try:
         encoded = values.encode(name, Any, value)
-    except ValueError:  # a shared object may be of any class
-        _warn_of_discarded(model, name)
-        return
+    except ValueError as error:  # a shared object may be of any class
+        raise _mismatch(model, name, error) from error
+    _assign(model, name, encoded)
     # Keep an equal value, because it may have details that decoding omits, such as the name of a time zone.
-    if _assign(model, name, encoded) and type(held[name]) is type(value) and held[name] == value:
+    if type(held[name]) is type(value) and held[name] == value:
         held[name] = value
 
 
-def _warn_of_discarded(model: Any, name: str) -> None:
-    owner = type(model).__name__
-    warn_once(f"the stored values of {owner}.{name} are discarded, because it is gone or has another type")
+def _mismatch(model: Any, name: str, error: ValueError) -> ValueError:
+    return ValueError(
+        f"the snapshot does not match the private attribute {type(model).__name__}.{name}: {error}; "
+        "restore the annotation and the classes in it, or remove the attribute to discard its values"
+    )
