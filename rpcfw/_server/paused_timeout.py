@@ -32,6 +32,11 @@ class PausedTimeout:
             self._clock = thread_clock(self._loop)
             self._paused_at = self._clock()
 
+    @property
+    def has_timeout(self) -> bool:
+        """Whether the call is a one-way call with a timeout."""
+        return self._deadline != math.inf
+
     def resume(self) -> float:
         """Postpone the deadline by the length of the pause, and return that length. This may run in any thread."""
         if self._deadline == math.inf:
