@@ -6,6 +6,7 @@ accesses if the core was built with AddressSanitizer (`make fuzz-core`), and lea
 
 from __future__ import annotations
 
+import abc
 import argparse
 import asyncio
 import contextlib
@@ -336,6 +337,10 @@ def _without_metadata(decode: Callable[[Any], Any], body: bytes) -> Any:
 
 def alive() -> Counter[str]:
     """References to all objects that the collector can find, by the type of the object, and the blocks of memory."""
+    # The first `isinstance` of a class with an ABC adds a weak reference to the caches of all the ABC's subclasses.
+    for each in gc.get_objects():
+        if issubclass(type(each), abc.ABCMeta):
+            each._abc_caches_clear()
     gc.collect()
     # modules may refer to objects that they have freed and keep for reuse
     objects = [each for each in gc.get_objects() if type(each) is not ModuleType]
