@@ -39,6 +39,7 @@ from rpcfw._core.tree.traits import (
     has_encoding,
     holds_secrets,
     is_encoded,
+    is_iterable,
     reads_secrets,
     runs_serializers,
     runs_validators,
@@ -115,6 +116,8 @@ def decode_copy(declared: Any, copy: bytes) -> Any:
         raise MessageError(
             f"validating a copy of the result changes {field}; make the validator leave its own output unchanged"
         )
+    if node_of(declared).holds(is_iterable):  # pydantic makes it an iterator, which the check has used up
+        return _restored(declared, copy)
     return result
 
 

@@ -172,6 +172,14 @@ def test_a_validator_that_leaves_its_output_unchanged_allows_a_copy():
     assert decode_copy(photo, encode_copy(photo, {"data": "a"})).data == "A"
 
 
+def test_checking_a_copy_does_not_use_up_its_iterable():
+    class Page(BaseModel):
+        title: Annotated[str, pydantic.AfterValidator(str.upper)]
+        ids: typing.Iterable[int] = pydantic.Field(exclude=True)
+
+    assert [*decode_copy(Page, encode_copy(Page, Page(title="a", ids=[1, 2]))).ids] == [1, 2]
+
+
 def test_a_subclass_of_a_declared_os_error_is_sent():
     @dataclasses.dataclass
     class Denied(PermissionError):
