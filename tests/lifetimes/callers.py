@@ -60,6 +60,8 @@ class Caller:
             codes.add("DEADLINE_EXCEEDED")
         if self.scenario.is_disrupted:
             codes |= {"UNAVAILABLE", "DEADLINE_EXCEEDED"}
+        if self.plan.method.kind == "oneway" and self.plan.stalls:
+            codes.add("RESOURCE_EXHAUSTED")  # a stalled link has no room within the timeout
         if self.plan.policy == "failback" and codes != self.permitted:
             codes.add("OK")
         if self.plan.cache != "none":

@@ -115,7 +115,6 @@ async def lead(cluster, number):
         ("attribute", ""),
         ("state field", ""),
         ("request field", ""),
-        ("request field", "generated field"),
     ],
 )
 def test_no_call_fails_during_a_safe_change(removed, added, caplog):

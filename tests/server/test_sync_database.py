@@ -210,6 +210,7 @@ MIDDLEWARE = {
 async def run_caller(call, number, has_key):
     """Call one of `METHODS`, and return a description of the failure, or None if the result is correct."""
     method = METHODS[number % len(METHODS)]
+    has_key = has_key and method != "stream_by_topic"  # a stream rejects a key
     key = f"key-{number}" if has_key else None
     topic = f"topic {number}" if method == "add" else "stored"
     try:
