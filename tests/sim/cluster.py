@@ -15,7 +15,7 @@ from typing import Any
 
 import rpcfw
 from rpcfw import Client, Code, RpcError, Server
-from rpcfw._client.cluster.events import Event, EventKind
+from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.node import Node as ClusterNode
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw.balancer import Balancer, LeastInFlight, Node, PowerOfTwo, RoundRobin, SmoothWeighted
@@ -101,7 +101,7 @@ class Caller:
     def __init__(self, simulation: Simulation, name: str, source: Any, balancer: Balancer) -> None:
         self.simulation = simulation
         self.name = name
-        self.events: list[tuple[float, Event]] = []
+        self.events: list[tuple[float, ClusterEvent]] = []
         self.tries = AttemptCounter()
         self.ends: Counter[str] = Counter()
         self.client: Client | None = None
@@ -182,7 +182,7 @@ class Caller:
         assert self.client is not None
         return [node for node in self.client.nodes if isinstance(node, ClusterNode)]
 
-    def _on_event(self, event: Event) -> None:
+    def _on_event(self, event: ClusterEvent) -> None:
         self.events.append((self.simulation.loop.global_time(), event))
         self.simulation.record("cluster", self.name, str(event))
 
