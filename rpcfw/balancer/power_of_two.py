@@ -5,6 +5,9 @@ node (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 200
 latency multiplied by the calls in progress. The rule that picks a node once it has been idle for 3 seconds comes from
 go-kratos (selector/p2c).
 
+If the registered weights differ, the pair is drawn by weight. Otherwise one of N nodes could get at most 2/N of the
+calls, however heavy it is.
+
 Between idle nodes that have no latency from the last `force_s` seconds, the balancer picks at random by weight. With
 more than 64 nodes, those shares are approximate.
 """
@@ -14,12 +17,14 @@ from __future__ import annotations
 import itertools
 import math
 import random
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.speedups import better_of, load_of, pair_of
+from rpcfw.balancer.derived import Derived
 from rpcfw.balancer.policy import UNKNOWN_S, Node, RandomStart, break_tie, loop_time
 from rpcfw.balancer.statistics import Statistics
 
@@ -28,6 +33,8 @@ _MAX_PAIRED_NODES = 16
 """Maximum number of nodes for which the balancer precomputes all possible pairs of nodes."""
 _MISSES_BEFORE_REBUILD = 64
 """Number of cache misses before the cache of node pairs is rebuilt. A rebuild is about as slow as this many picks."""
+_MAX_WEIGHED_SEQUENCES = 256
+"""Number of node sequences whose weights are cached. A client has at least one sequence for each service."""
 _BITS = 15
 """Number of random bits used to choose a node. This is faster than a random float and enough for 1,000 nodes."""
 _PAIR_BITS = 2 * _BITS
@@ -79,6 +86,7 @@ class PowerOfTwo(RandomStart):
         self._pairs: Sequence[_Pair] = ()  # precomputed pairs for `_cached_nodes`
         self._last_missed: Sequence[Node] = ()
         self._misses = 0
+        self._bounds = Derived(_weight_bounds, _MAX_WEIGHED_SEQUENCES)
 
     def use_clock(self, clock: Callable[[], float]) -> None:
         """Set the clock, unless one was passed to the constructor. See `ClockAware`."""
@@ -99,8 +107,11 @@ class PowerOfTwo(RandomStart):
         """Build and cache a list of all node pairs, so that a random pair can be chosen with a single random number.
 
         Returns an empty sequence if there are too many nodes, or if `nodes` has not been used often enough to be worth
-        caching.
+        caching. If the weights differ, returns a single pair that is drawn by weight.
         """
+        bounds = self._bounds.of(nodes)
+        if bounds:
+            return (self._draw_by_weight(nodes, bounds),)
         self._misses += 1
         # Only cache a sequence that misses twice in a row, because a router may create a new one for each call.
         if nodes is not self._last_missed:
@@ -108,6 +119,7 @@ class PowerOfTwo(RandomStart):
         elif self._misses >= _MISSES_BEFORE_REBUILD:
             self._cached_nodes, self._pairs = nodes, ()
             self._last_missed, self._misses = (), 0
+            self._bounds.clear()  # it gets no more lookups, so it would keep removed nodes alive
             if 1 < len(nodes) <= _MAX_PAIRED_NODES:
                 self._pairs = [
                     (one, two, one.statistics, two.statistics)
@@ -115,6 +127,18 @@ class PowerOfTwo(RandomStart):
                 ]
             return self._pairs
         return ()
+
+    def _draw_by_weight(self, nodes: Sequence[Node], bounds: Sequence[int]) -> _Pair:
+        """Draw two different nodes. Node `i` owns the integers from `bounds[i]` up to `bounds[i + 1]`."""
+        total = bounds[-1]
+        first = bisect_right(bounds, int(self._random() * total)) - 1
+        start = bounds[first]
+        weight = bounds[first + 1] - start
+        point = int(self._random() * (total - weight))
+        if point >= start:
+            point += weight  # skip the first node
+        one, two = nodes[first], nodes[bisect_right(bounds, point) - 1]
+        return one, two, one.statistics, two.statistics
 
     def _compare(self, nodes: Sequence[Node], call: Call, first: Node, second: Node) -> Node:
         """Return the node with the lower load, unless the other node has been idle for `force_s` seconds.
@@ -162,6 +186,14 @@ class PowerOfTwo(RandomStart):
     def _pick_with_positive_weight(self, nodes: Sequence[Node], call: Call, fallback: Node) -> Node:
         weighted = [node for node in nodes if node.weight > 0]
         return self.pick(weighted, call) if weighted else fallback
+
+
+def _weight_bounds(nodes: Sequence[Node]) -> Sequence[int]:
+    """Return the running totals of the registered weights, from 0, or nothing if a uniform draw is as good."""
+    weights = [node.endpoint.weight for node in nodes if node.endpoint.weight]
+    if len(set(weights)) < 2:
+        return ()
+    return list(itertools.accumulate((node.endpoint.weight for node in nodes), initial=0))
 
 
 def _is_idle(node: Node) -> bool:

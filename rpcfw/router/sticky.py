@@ -13,9 +13,9 @@ from hashlib import blake2b
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_function, check_number
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw.balancer.derived import Derived
 from rpcfw.balancer.keys import Key
 from rpcfw.balancer.policy import Node
-from rpcfw.router.derived import Derived
 
 MAX_KEYS = 10_000
 

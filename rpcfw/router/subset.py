@@ -13,8 +13,8 @@ from heapq import nsmallest
 
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_number, check_text
+from rpcfw.balancer.derived import Derived, weighted
 from rpcfw.balancer.policy import Node
-from rpcfw.router.derived import Derived, weighted
 
 
 def subset(addresses: Iterable[str], client_id: str, size: int) -> list[str]:

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_text
+from rpcfw.balancer.derived import Derived, weighted
 from rpcfw.balancer.policy import Node
-from rpcfw.router.derived import Derived, weighted
 
 
 class ByTag:

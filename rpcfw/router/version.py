@@ -12,9 +12,9 @@ from rpcfw._core.call import Call
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import check_function, check_mapping, check_number, check_text
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw.balancer.derived import Derived, weighted
 from rpcfw.balancer.keys import Key
 from rpcfw.balancer.policy import Node
-from rpcfw.router.derived import Derived, weighted
 
 _MAX_PARTS = 4
 """Maximum number of components in a version prefix."""

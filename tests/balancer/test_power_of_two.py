@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections import Counter
+from collections import Counter, deque
 
 import pytest
 
@@ -46,6 +46,60 @@ def test_calls_in_progress_outweigh_latency() -> None:
     balancer = new(clock)
     nodes[0].in_flight = 20  # a stalled node sends no replies, so its latency does not rise
     assert tally(balancer, nodes, 100) == {"b": 100}
+
+
+def shares_under_load(nodes: list[FakeNode], *, new_lists: bool = False) -> list[float]:
+    """Keep 200 calls of equal duration in progress, and return each node's share."""
+    clock = Clock()
+    balancer = new(clock)
+    running: deque[FakeNode] = deque()
+    counts: Counter[FakeNode] = Counter()
+    for _ in range(4_000):
+        clock.now += 0.00005
+        node = balancer.pick(list(nodes) if new_lists else nodes, PLAIN)
+        node.in_flight += 1
+        counts[node] += 1
+        running.append(node)
+        if len(running) > 200:
+            finished = running.popleft()
+            finished.in_flight -= 1
+            finished.statistics.succeeded(clock.now, 0.01)
+    return [counts[node] / 4_000 for node in nodes]
+
+
+@pytest.mark.parametrize("new_lists", [False, True])
+@pytest.mark.parametrize(
+    "weights",
+    [
+        (360, 10, 10, 10, 10),
+        (10, 10, 360, 10, 10),
+        (0, 300, 0, 100),
+        (100, 200, 300, 400),
+        (2000, *[100] * 20),
+    ],
+)
+def test_busy_nodes_get_shares_in_proportion_to_their_weights(weights, new_lists) -> None:
+    expected = [weight / sum(weights) for weight in weights]
+    assert shares_under_load(fleet(*weights), new_lists=new_lists) == pytest.approx(expected, abs=0.04)
+
+
+def test_light_nodes_do_not_outvote_a_heavy_one_between_single_calls() -> None:
+    clock = Clock()
+    nodes = fleet(360, 10, 10, 10, 10)
+    for node in nodes:
+        node.statistics.succeeded(clock.now, 0.01)
+    balancer = new(clock)
+    assert sum(balancer.pick(nodes, PLAIN) is nodes[0] for _ in range(1_000)) >= 900
+
+
+def test_a_heavy_node_that_fails_is_still_avoided() -> None:
+    clock = Clock()
+    nodes = fleet(360, 10, 10, 10, 10)
+    for node in nodes:
+        node.statistics.succeeded(clock.now, 0.01)
+    nodes[0].statistics.consecutive_failures = 10
+    balancer = new(clock)
+    assert {balancer.pick(nodes, PLAIN) for _ in range(1_000)} == set(nodes[1:])
 
 
 def test_twice_the_weight_offsets_twice_the_latency() -> None:

@@ -24,9 +24,9 @@ from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._core.call import Call, CallRouting, RuledCall
 from rpcfw.balancer import Balancer, ConsistentHash, IpHash, RoundRobin, SmoothWeighted, WeightedRandom
+from rpcfw.balancer.derived import Derived
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.router import Sticky
-from rpcfw.router.derived import Derived
 
 _MAX_LISTS = 64
 

@@ -23,10 +23,10 @@ from rpcfw._core.failures.details import do_not_retry
 from rpcfw._core.metadata import grouped
 from rpcfw._core.text.logs import get_logger
 from rpcfw.balancer import Balancer, Node, PowerOfTwo, RoundRobin, WeightedRandom
+from rpcfw.balancer.derived import Derived, weighted
 from rpcfw.config.rules.matching import is_named, selects, version_of
 from rpcfw.config.rules.model import Route, Selector, TargetRules
 from rpcfw.errors import Code, RpcError
-from rpcfw.router.derived import Derived, weighted
 
 logger = get_logger("rpcfw.rules")
 
