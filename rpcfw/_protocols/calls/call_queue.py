@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import sys
 from collections import OrderedDict
 from collections.abc import Callable, Sized
 
@@ -17,7 +16,7 @@ class CallQueue:
 
     Args:
         peer: the endpoint's address, for error messages.
-        calls: the calls in progress, unless a subclass measures the room itself.
+        calls: the calls in progress.
         most: the maximum number of queued calls.
 
     Attributes:
@@ -25,7 +24,7 @@ class CallQueue:
         cancelled: by how much the peer's own limit is higher, because it may still count cancelled calls.
     """
 
-    def __init__(self, peer: str, calls: Sized = (), most: int = sys.maxsize) -> None:
+    def __init__(self, peer: str, calls: Sized, most: int) -> None:
         self._loop = asyncio.get_running_loop()
         self._peer = peer
         self._calls = calls
@@ -66,7 +65,8 @@ class CallQueue:
             async with asyncio.timeout_at(None if call.deadline == math.inf else call.deadline):
                 return await place
         except TimeoutError:
-            raise self._timeout_error(call) from None
+            what = "the deadline passed while this call was queued"
+            raise self._error(Code.DEADLINE_EXCEEDED, call, what) from None
         finally:
             if place.done() and not place.cancelled():
                 self._woken -= 1
@@ -102,9 +102,6 @@ class CallQueue:
 
     def _free_slots(self) -> int:
         return self.limit - len(self._calls) - self._woken
-
-    def _timeout_error(self, call: Call) -> RpcError:
-        return self._error(Code.DEADLINE_EXCEEDED, call, "the deadline passed while this call was queued")
 
     def _error(self, code: Code, call: Call, what: str) -> RpcError:
         advice = "increase max_streams on the server or ConnectionOptions.pool_size on the client"
