@@ -24,10 +24,12 @@ from rpcfw.errors import Code, ProtocolError
 from tests.core.codec import samples
 from tests.core.codec.samples import EXACT
 from tests.protocols.native.wire.recordings import FLAGS, FOLDER
-from tests.protocols.native.wire.test_recorded import FRAMES
 
 PAGE = Path(__file__).parents[4] / "docs/reference/wire-format.md"
 MEND = "python -m tests.protocols.native.wire.test_document regenerates the examples of docs/reference/wire-format.md"
+
+SHOWN_TYPES = (samples.Line, samples.Row, samples.Circle, samples.Cat)
+"""The types whose examples show more than msgpack's own specification does."""
 
 
 def spaced(text: str) -> str:
@@ -35,37 +37,25 @@ def spaced(text: str) -> str:
     return bytes.fromhex(text).hex(" ")
 
 
-def frame_rows() -> Iterator[str]:
-    for (kind, flags, *_), recorded in FRAMES:
-        named = "".join(f", {name}" for flag, name in FLAGS.items() if flags & flag)
-        if kind == frames.REFERENCE:
-            named = f", {Action(flags).name}"
-        header, body = spaced(recorded)[:47], spaced(recorded)[48:]
-        yield f"| {FRAME_NAMES[kind]}{named} | `{header}`{f' `{body}`' if body else ''} |"
-
-
 def value_rows() -> Iterator[str]:
     for declared, value, recorded in EXACT:
-        is_class = isinstance(declared, type) and not hasattr(declared, "__args__")
-        name = declared.__name__ if is_class else str(declared)
-        name = name.replace("typing.", "").replace(f"{samples.__name__}.", "")
-        cells = (name, f"`{value!r}`".replace("datetime.", ""), f"`{spaced(recorded)}`")
-        yield " | ".join(("", *(cell.replace("|", r"\|") for cell in cells), "")).strip()
+        if declared not in SHOWN_TYPES:
+            continue
+        yield f"| {declared.__name__} | `{value!r}` | `{spaced(recorded)}` |"
 
 
 def blocks() -> dict[str, str]:
     """Return the block below each marker on the page."""
     return {
-        "one of every frame": "\n".join(["| frame | bytes |", "|---|---|", *frame_rows()]),
         "values": "\n".join(["| type | value | bytes |", "|---|---|---|", *value_rows()]),
         "recorded: unary": f"```text\n{conversation()}```",
     }
 
 
 def conversation() -> str:
-    """Return the recording without the server's long HELLO, which the page summarizes."""
+    """Return the recording without the handshake, which the page summarizes."""
     frames = (FOLDER / "unary.txt").read_text().split("\n\n")
-    return "\n\n".join(frame for frame in frames if not frame.startswith("server: HELLO"))
+    return "\n\n".join(frame for frame in frames if not frame.startswith(("client: HELLO", "server: HELLO")))
 
 
 def with_blocks(page: str) -> str:
