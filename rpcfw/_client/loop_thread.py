@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from rpcfw._client.thread_calls import ThreadCall
 from rpcfw._core.runtime.greenlets import isolate_greenlet
+from rpcfw._core.runtime.running_loop import work_for
 from rpcfw._core.runtime.thread_loops import LoopFactory, new_client_loop, new_loop
 from rpcfw.errors import Code, Origin, RpcError
 
@@ -157,7 +158,8 @@ class LoopThread:
 
     def _start_thread(self) -> None:
         loop = new_loop(self._loop_factory or new_client_loop)
-        thread = threading.Thread(target=_run_loop, args=(loop,), name="rpcfw-client", daemon=True)
+        caller = threading.current_thread()
+        thread = threading.Thread(target=_run_loop, args=(loop, caller), name="rpcfw-client", daemon=True)
         try:
             thread.start()
         except RuntimeError:
@@ -225,8 +227,9 @@ def _run_exit_work() -> None:
         thread.join()
 
 
-def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
+def _run_loop(loop: asyncio.AbstractEventLoop, caller: threading.Thread) -> None:
     isolate_greenlet()
+    work_for(caller)
     asyncio.set_event_loop(loop)
     loop.run_forever()
     # Repeat, because a cancelled task can start another one while it cleans up.

@@ -19,6 +19,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw.transport.descriptors import is_among_last
 from rpcfw.transport.forks import close_on_fork
 from rpcfw.transport.link import ReceiverFactory, accepted_from
+from rpcfw.transport.own_servers import OwnServer
 
 logger = get_logger("rpcfw")
 
@@ -49,6 +50,7 @@ class Acceptor:
         listening.setblocking(False)
         self._loop = asyncio.get_running_loop()
         close_on_fork(listening, self._loop)
+        self._own_server = OwnServer(listening)
         self._listening = listening
         self._receiver = receiver
         self._tls = tls

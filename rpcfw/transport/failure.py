@@ -68,6 +68,10 @@ _HOSTNAME_MISMATCH, _IP_MISMATCH = 62, 64  # X509_V_ERR_* of OpenSSL
 _EXPIRED, _NOT_YET_VALID = 10, 9
 
 
+class StoppedLoop(OSError):
+    """Raised for a connection to a server whose event loop cannot run while the caller's thread waits."""
+
+
 def errno_of(error: BaseException) -> int | None:
     """Return the `errno` of a socket error, which has the same meaning on POSIX and Windows, or None."""
     if not isinstance(error, OSError):
@@ -166,6 +170,11 @@ def _reason(error: BaseException) -> str:
 
 
 def _connect_check(error: BaseException) -> str:
+    if isinstance(error, StoppedLoop):
+        return (
+            "call it from its own loop (with pytest-asyncio, give the fixture and the test the same loop_scope), "
+            "or start it with rpcfw.blocking.serve"
+        )
     if isinstance(error, ssl.SSLCertVerificationError):
         return _certificate_check(error.verify_code)
     if isinstance(error, ssl.SSLError):

@@ -14,6 +14,7 @@ from typing import Any
 
 from rpcfw.transport.failure import errno_of
 from rpcfw.transport.lookups import resolve
+from rpcfw.transport.own_servers import check_own_port
 
 Attempt = Callable[[str], Coroutine[Any, Any, None]]
 """A coroutine function that connects to one IP address."""
@@ -26,7 +27,9 @@ _UNINFORMATIVE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, er
 
 async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:
     """Connect to the first address of a host that responds. If all attempts fail, raise one of their errors."""
-    await race(await resolve(host, port), attempt)
+    addresses = await resolve(host, port)
+    await check_own_port(addresses, port)
+    await race(addresses, attempt)
 
 
 async def race(addresses: Sequence[str], attempt: Attempt) -> None:

@@ -20,6 +20,7 @@ from rpcfw.transport.acceptor import Acceptor, SocketListener
 from rpcfw.transport.failure import unlistenable, unreachable
 from rpcfw.transport.link import Link, Listener, ReceiverFactory
 from rpcfw.transport.opening import open_link
+from rpcfw.transport.own_servers import check_own_address
 
 MAX_PATH_BYTES = 107 if sys.platform == "linux" else 103
 """Maximum length of a socket path: the size of sun_path without the terminating null byte. See unix(7)."""
@@ -57,12 +58,12 @@ class UnixTransport:
         if too_long := _too_long(endpoint):
             raise RpcError(Code.INVALID_ARGUMENT, too_long, origin=Origin.LOCAL, executed=False)
         loop = asyncio.get_running_loop()
-        link = await open_link(
-            endpoint,
-            self._connect_timeout_s,
-            receiver,
-            lambda factory: loop.create_unix_connection(factory, endpoint.path),
-        )
+
+        async def dial(factory: ReceiverFactory) -> None:
+            await check_own_address(endpoint.path)
+            await loop.create_unix_connection(factory, endpoint.path)
+
+        link = await open_link(endpoint, self._connect_timeout_s, receiver, dial)
         if not link.get_extra_info("peername"):
             # Connecting to a Unix socket with a full backlog returns EAGAIN, which asyncio treats as success.
             link.abort()

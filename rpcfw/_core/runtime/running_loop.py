@@ -36,6 +36,16 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
+def work_for(caller: threading.Thread) -> None:
+    """Record that the current thread makes the calls of a blocking client that `caller` has started."""
+    _this_thread.caller = caller
+
+
+def calling_thread() -> threading.Thread:
+    """Return the thread that the current one works for, or else the current one."""
+    return getattr(_this_thread, "caller", None) or threading.current_thread()
+
+
 def mark_of_thread() -> ThreadMark:
     """Return a lock that identifies the current thread.
 
