@@ -6,6 +6,7 @@ It uses no ports, files or network, whether real or simulated, and runs on any e
 from __future__ import annotations
 
 import contextlib
+import random
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +14,9 @@ from msgspec import UNSET, UnsetType
 
 import rpcfw
 from rpcfw import Server as _Server  # noqa: F401  # loads the internal packages before their submodules
+from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._server.lifespan import Lifespans
+from rpcfw._server.served_methods import services_of
 from rpcfw._server.skeleton import allow_missing_methods
 from rpcfw.middleware import Retry
 from rpcfw.transport import MemoryTransport
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
 
 __all__ = ["in_memory"]
 
+_URL = "mem://test"
 _QUIET = rpcfw.Limits(block_threshold_s=None)
 """Server limits that disable the watchdog thread, which detects a blocked event loop."""
 
@@ -44,7 +48,8 @@ async def in_memory(  # noqa: PLR0913  # independent options
     """Start an in-memory server for the given services, and yield a client that is connected to it.
 
     The server runs in development mode, so the client receives the tracebacks of unexpected errors. A fake can
-    implement only some methods of its interface. Calls of the others fail with UNIMPLEMENTED.
+    implement only some methods of its interface. Calls of the others fail with UNIMPLEMENTED. A replicated service
+    runs as the only member of its cluster, with its log in memory, and cannot share the server with other services.
 
     Args:
         *implementations: the service implementations, as for `rpcfw.serve`.
@@ -55,6 +60,7 @@ async def in_memory(  # noqa: PLR0913  # independent options
         timeout_s: the default timeout for unary calls, in seconds.
         observers: observers that are attached to both the server and the client.
         transactions: runs sagas, steps and the outbox. All its stubs call the given services, whatever their URLs.
+            Without it, calls of steps fail with FAILED_PRECONDITION.
         store: replaces the database of `transactions`.
         lifespan: the resources to open and close, as for `rpcfw.serve`.
         readiness: the readiness checks, as for `rpcfw.serve`.
@@ -65,17 +71,18 @@ async def in_memory(  # noqa: PLR0913  # independent options
             assert await client.stub(Orders).get(7) == Order(7)
         ```
     """
-    # Each block has its own transport, so several blocks can listen on "mem://test" at the same time.
+    # Each block has its own transport, so several blocks can listen on the same URL at the same time.
     transports = {"mem": MemoryTransport()}
     if store is not None and transactions is None:
         raise TypeError("store replaces the database of a Transactions object; also pass transactions=...")
+    serve = _serve if transactions is None else transactions.serve
     async with contextlib.AsyncExitStack() as stack:
         if transactions is not None:
             stack.enter_context(transactions._in_memory(store))
         with allow_missing_methods():
-            server = (rpcfw.serve if transactions is None else transactions.serve)(
+            server = serve(
                 *implementations,
-                listen="mem://test",
+                listen=_URL,
                 middleware=middleware,
                 limits=limits,
                 dev=True,
@@ -95,3 +102,56 @@ async def in_memory(  # noqa: PLR0913  # independent options
         )
         async with client:
             yield client
+
+
+def _serve(*implementations: Any, middleware: Sequence[rpcfw.Middleware], **settings: Any) -> rpcfw.Server:
+    """Create the server of a test that has no `Transactions` object."""
+    specs = [spec for _, spec in services_of(implementations)]
+    if replicated := [spec.name for spec in specs if is_replicated_service(spec)]:
+        if len(implementations) > 1:
+            raise ValueError(
+                f"{replicated[0]} is replicated, so it needs its own server; serve it in another block"
+            )
+        return _serve_member(*implementations, middleware=middleware, **settings)
+    markers = [marker for spec in specs for method in spec.methods.values() for marker in method.markers]
+    if steps := {type(marker) for marker in markers if marker._is_internal}:
+        middleware = [*middleware, _RejectSteps(*steps)]
+    return rpcfw.serve(*implementations, middleware=middleware, **settings)
+
+
+def _serve_member(service: object, **settings: Any) -> rpcfw.Server:
+    """Create the only member of a replicated service, which is given as a class or as an object."""
+    from rpcfw import raft
+    from rpcfw.raft.services.replica import Replica
+    from rpcfw.testing._disk.conditions import DiskConditions
+    from rpcfw.testing._disk.disk import Disk
+    from rpcfw.testing._disk.storage import SimStorage
+
+    disk = Disk(random.Random(0))
+    disk.conditions = DiskConditions(read_s=0.0, write_s=0.0, sync_s=0.0)
+    cls = service if isinstance(service, type) else type(service)
+    server = raft.serve(cls, _URL, data=SimStorage(disk), secret=False, **settings)
+    if service is not cls:
+        # The member creates its own object. Sharing the attributes lets the test prepare and inspect the state.
+        replica = next(each for each in server.implementations if isinstance(each, Replica))
+        replica._machine.instance.__dict__ = vars(service)
+    return server
+
+
+class _RejectSteps:
+    """A middleware that stands in for `Transactions`, so that a service with steps can start without a database."""
+
+    _is_built_in = True
+
+    def __init__(self, *markers: type[rpcfw.Marker]) -> None:
+        self.handles = markers
+
+    def __call__(self, handler: rpcfw.Handler) -> rpcfw.Handler:
+        async def reject(call: rpcfw.Call) -> None:
+            message = (
+                f"{call.method.path} takes part in transactions, which need a database; "
+                "pass transactions=... to rpcfw_memory() or in_memory()"
+            )
+            raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, message, executed=False)
+
+        return lambda call: reject(call) if any(map(call.method.marker, self.handles)) else handler(call)

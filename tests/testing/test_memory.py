@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Protocol
+
 import pytest
 
 import rpcfw
+import rpcfw.raft
+from rpcfw import transactions as tx
+from rpcfw.auth import Login, requires
 from rpcfw.testing.memory import in_memory
 
 
@@ -54,3 +59,89 @@ def test_an_observer_whose_attach_returns_nothing_is_named():
 
     with pytest.raises(TypeError, match=r"Forgetful.attach\(\) must return an Observer .*, got None"):
         rpcfw.serve(Greeter(), observers=[Forgetful()])
+
+
+@rpcfw.service
+class Stock(Protocol):
+    async def left(self) -> int: ...
+
+    @tx.step()
+    async def take(self) -> None: ...
+
+    @tx.reservation()
+    async def hold(self) -> None: ...
+
+    @tx.inbox()
+    async def restocked(self) -> None: ...
+
+
+class FakeStock(Stock):
+    async def left(self):
+        return 3
+
+    async def take(self):
+        raise AssertionError("the step has run without a transaction")
+
+
+@pytest.mark.parametrize("step", ["take", "hold", "restocked"])
+async def test_a_fake_needs_no_database_until_a_step_is_called(step):
+    async with in_memory(FakeStock(), Greeter()) as client:
+        assert await client.stub(Stock).left() == 3
+        with pytest.raises(rpcfw.RpcError, match="need a database; pass transactions=") as caught:
+            await getattr(client.stub(Stock), step)()
+    assert (caught.value.code, caught.value.executed) == (rpcfw.Code.FAILED_PRECONDITION, False)
+
+
+@rpcfw.raft.replicated
+@rpcfw.service
+class Counter:
+    value: int
+
+    async def add(self, amount: int) -> int:
+        rpcfw.raft.now()  # only a command has this clock
+        self.value += amount
+        return self.value
+
+    @rpcfw.raft.reads
+    async def get(self) -> int:
+        return self.value
+
+
+async def test_a_replicated_class_starts_empty_in_each_block():
+    for _ in range(2):
+        async with in_memory(Counter, retry=None) as client:
+            assert await client.stub(Counter).add(2) == 2
+            assert await client.stub(Counter).get() == 2
+
+
+async def test_a_replicated_object_holds_the_state_of_its_member(virtual_clock):
+    counter = Counter()
+    counter.value = 5
+    async with in_memory(counter) as client:
+        assert await client.stub(Counter).add(2) == 7
+        assert counter.value == 7
+
+
+async def test_a_replicated_service_keeps_its_access_rules():
+    @rpcfw.raft.replicated
+    @rpcfw.service
+    class Vault:
+        opened: int
+
+        @requires("admin")
+        async def open(self) -> None:
+            self.opened += 1
+
+    async with in_memory(Vault(), middleware=[Login(lambda call: rpcfw.Principal("ada"))]) as client:
+        with pytest.raises(rpcfw.RpcError) as caught:
+            await client.stub(Vault).open()
+    assert caught.value.code is rpcfw.Code.PERMISSION_DENIED
+
+
+async def test_a_replicated_service_needs_its_own_block():
+    with pytest.raises(ValueError, match="Counter is replicated, so it needs its own server"):
+        async with in_memory(Greeter(), Counter()):
+            pass
+    async with in_memory(Greeter()) as first, in_memory(Counter()) as second:
+        assert await first.stub(Greeter).hello() == "Hello!"
+        assert await second.stub(Counter).add(1) == 1
