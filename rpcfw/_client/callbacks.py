@@ -54,9 +54,13 @@ class Callbacks:
         self._middleware = tuple(middleware)
         self._callback_middleware = tuple(callback_middleware)
         self._observers = observers
+        self.adapt: Callable[[Any], Any] = lambda proxy: proxy
+        self.reset()
+
+    def reset(self) -> None:
+        """Start with no references."""
         self._executors: Executors | None = None
         self.references: References | None = None
-        self.adapt: Callable[[Any], Any] = lambda proxy: proxy
 
     def table_for(self, session: Session) -> ConnectionReferences:
         """Create the reference table of a connection."""

@@ -37,6 +37,10 @@ class PinCheck:
         self._endpoint = endpoint
         self._transports = transports
         self._shared = shared
+        self.reset()
+
+    def reset(self) -> None:
+        """Start with no comparisons."""
         self._comparisons: dict[str, asyncio.Task[bool]] = {}
 
     def around(self, handler: Handler) -> Handler:

@@ -82,6 +82,9 @@ class ClientRules(Protocol):
     async def close(self) -> None:
         """Stop following the rules."""
 
+    def reset(self) -> None:
+        """Forget the event loop, so that `start` can follow the rules on another one."""
+
 
 class RuleProvider(Protocol):
     """Traffic rules that clients can follow, such as `rpcfw.config.TrafficRules`."""

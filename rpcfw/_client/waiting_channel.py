@@ -6,7 +6,6 @@ Source: gRPC, "Wait for Ready Semantics".
 from __future__ import annotations
 
 import asyncio
-import functools
 from collections.abc import Awaitable
 
 from rpcfw._core.call import Call
@@ -27,12 +26,13 @@ _SHORTEST_WAIT_S = 0.001
 class SoleChannel(Channel):
     """A channel whose calls can wait for a connection until their deadline, instead of failing after one attempt."""
 
-    _last_failure = ""
     _waits_by_default = False  # the client's `wait_for_ready`, which a call can override
 
-    @functools.cached_property
-    def _closing(self) -> Notifier:
-        return Notifier()
+    def reset(self) -> None:
+        """Start with no connections and no waiting calls."""
+        super().reset()
+        self._last_failure = ""
+        self._closing = Notifier()
 
     async def connected(self) -> PooledConnection:
         """Return a connection that accepts calls, waiting for the server if that is the client's default."""

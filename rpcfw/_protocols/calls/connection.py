@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextvars import Context
 from typing import Any, Protocol
@@ -11,6 +10,7 @@ from typing import Any, Protocol
 from rpcfw._core.call import Call, Recover
 from rpcfw._core.observers.client import CountedCalls
 from rpcfw._core.runtime.deadlines import came_late
+from rpcfw._core.runtime.loop_exit import run_now
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw._protocols.calls.attempts import Repeater, next_attempt
 from rpcfw.errors import Code, Origin, RpcError
@@ -211,11 +211,11 @@ class PooledConnection:
         is_simulated = hasattr(asyncio.get_running_loop(), "start_task")
         if self._exit_hook is None and not is_simulated and not self.session.closed:
             self._exit_hook = self._wait_for_exit()
-            _run_now(self._exit_hook.asend(None))
+            run_now(self._exit_hook.asend(None))
 
     def _cancel_exit_hook(self) -> None:
         if self._exit_hook is not None:
-            _run_now(self._exit_hook.aclose())
+            run_now(self._exit_hook.aclose())
 
     async def _wait_for_exit(self) -> AsyncGenerator[None, None]:
         try:
@@ -249,12 +249,6 @@ class Closing:
             self._start()
         elif task.cancelled():
             self._abort()
-
-
-def _run_now(step: Coroutine[Any, Any, None]) -> None:
-    """Run a step of an async generator that does not wait."""
-    with contextlib.suppress(StopIteration):
-        step.send(None)
 
 
 def not_connected(reason: str) -> RpcError:
