@@ -67,7 +67,8 @@ class Watchdog:
     def _watch(self, loop_thread_id: int) -> None:
         last_ticks, checks_without_tick = -1, 0
         while not self._stopped.wait(self.threshold_s / _CHECKS_PER_THRESHOLD):
-            if self._ticks != last_ticks:
+            # A loop that is not running, such as that of a test fixture between tests, is not blocked.
+            if self._ticks != last_ticks or not self._loop.is_running():
                 last_ticks, checks_without_tick = self._ticks, 0
                 continue
             checks_without_tick += 1

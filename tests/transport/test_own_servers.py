@@ -9,11 +9,13 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import rpcfw
 import rpcfw.blocking
+from rpcfw._server.watchdog import Watchdog
 from rpcfw.transport import TcpTransport, TlsConfig, TlsTransport, own_servers
 from tests.platforms import LOOPS, WINDOWS
 
@@ -121,6 +123,14 @@ def test_the_loop_may_move_to_another_thread(runner: asyncio.Runner) -> None:
         finally:
             loop.call_soon_threadsafe(loop.stop)
             thread.join()
+
+
+def test_a_stopped_loop_is_not_reported_as_blocked(runner: asyncio.Runner) -> None:
+    watchdog = Watchdog(1.0, {})
+    watchdog._loop = runner.get_loop()
+    with mock.patch.object(watchdog._stopped, "wait", side_effect=[False] * 20 + [True]):
+        watchdog._watch(threading.get_ident())
+    assert watchdog.reports == 0
 
 
 if not WINDOWS:
