@@ -110,7 +110,7 @@ def registry_with_stock() -> Iterator[str]:
 
 
 async def left(stock: Stock) -> list[int]:
-    return await asyncio.gather(stock.left(), stock.left())
+    return [*await asyncio.gather(stock.left(), stock.left())]
 
 
 def check_works_on_each_loop(run: Run, client: rpcfw.Client) -> None:
@@ -275,3 +275,31 @@ def test_the_client_survives_a_loop_that_is_closed_without_a_shutdown(
     with contextlib.closing(new_loop()) as loop:
         loop.run_until_complete(client.close())
     gc.collect()
+
+
+@pytest.mark.usefixtures("small_heap")
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # the client cannot tell when it may disconnect
+def test_a_task_factory_that_wraps_coroutines_does_not_break_a_generator(url: str) -> None:
+    async def wrapped(coroutine: Any) -> Any:
+        return await coroutine
+
+    async def pages() -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            results.extend(await left(stock))
+
+    async def start() -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_task_factory(lambda loop, work, **options: asyncio.Task(wrapped(work), loop=loop, **options))
+        await stock.left()
+        unfinished.append(pages())
+        await anext(unfinished[-1])
+
+    client = rpcfw.connect(url)
+    stock, unfinished, results = client.stub(Stock), list[AsyncIterator[None]](), list[int]()
+    for _ in range(2):
+        asyncio.run(start())
+    asyncio.run(client.close())
+    gc.collect()
+    assert results == [3] * 4

@@ -141,10 +141,13 @@ async def main(url):
     print(await use(client), flush=True)
     return client
 
-client = asyncio.run(main(sys.argv[1]))
+runner = asyncio.Runner()
+client = runner.run(main(sys.argv[1]))
+if sys.argv[2] == "closed":
+    runner.close()
 if os.fork() == 0:
     try:
-        asyncio.run(use(client))
+        print(asyncio.run(use(client)), flush=True)
     except rpcfw.RpcError as error:
         print(error, flush=True)
     os._exit(0)
@@ -153,17 +156,24 @@ os.wait()
 
 
 @pytest.mark.slow
-async def test_a_client_used_after_a_fork_is_reported() -> None:
+@pytest.mark.parametrize(
+    ("loop_state", "outcome"),
+    [
+        ("open", "FAILED_PRECONDITION: this client is bound to another event loop, or was created before"),
+        ("closed", "0"),
+    ],
+)
+async def test_a_forked_child_can_only_use_a_client_whose_loop_has_closed(
+    loop_state: str, outcome: str
+) -> None:
     async with server_process() as (_, url):
-        arguments = ("-c", FORKING, url)
+        arguments = ("-c", FORKING, url, loop_state)
         process = await asyncio.create_subprocess_exec(sys.executable, *arguments, cwd=ROOT, stdout=PIPE)
         output = await last_words(process)
         await process.wait()
     first, second = output.splitlines()
     assert first == "0"
-    assert second.startswith(
-        "FAILED_PRECONDITION: this client is bound to another event loop, or was created before"
-    )
+    assert second.startswith(outcome)
 
 
 async def test_a_client_of_another_loop_is_reported(tcp_harness: Harness) -> None:
