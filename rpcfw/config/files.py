@@ -21,7 +21,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rpcfw._core.runtime.disk import open_directory_lock, replace_file, sync_directory, try_lock
+from rpcfw._core.runtime.disk import open_directory_lock, replace_file, stamp_of, sync_directory, try_lock
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.text_input import TextError, text_of
 from rpcfw.config.copies import ResumableSource
@@ -209,7 +209,7 @@ class DiskSource(ResumableSource):
     def _version(self) -> object:
         """Return a value that changes when a file does. If the files cannot be listed, this is the error number."""
         try:
-            return self._recoveries, [(path, _stamp(path.stat())) for path in self._paths().values()]
+            return self._recoveries, [(path, stamp_of(path.stat())) for path in self._paths().values()]
         except OSError as error:
             return error.errno
 
@@ -339,10 +339,6 @@ def _key_paths(document: dict[str, Any]) -> set[tuple[str, ...]]:
 
 def _data(contents: dict[str, _Content]) -> dict[str, bytes]:
     return {name: content.data for name, content in contents.items()}
-
-
-def _stamp(status: os.stat_result) -> tuple[int, ...]:
-    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 @contextlib.contextmanager

@@ -265,7 +265,8 @@ class RegistryReplica:
 
     async def _keep_registered(self) -> None:
         """Send this process's changed registrations and names to the registry, and renew its leases periodically."""
-        loop, backoff = asyncio.get_running_loop(), store_backoff(self._rng)
+        loop = asyncio.get_running_loop()
+        backoff = store_backoff(self._rng)
         renew_at = self._next_renewal()
         while True:
             self._desired_changed.clear()
@@ -384,7 +385,8 @@ class RegistryReplica:
         self._start(("watch", service), lambda: self._watch(service), name, service)
 
     async def _watch(self, service: str) -> None:
-        backoff, reader = store_backoff(self._rng), _SnapshotReader(self.address, service)
+        backoff = store_backoff(self._rng)
+        reader = _SnapshotReader(self.address, service)
 
         async def read() -> None:
             stub = with_options(self.stub, metadata={ACCEPTS_CHANGES: "1"})

@@ -20,6 +20,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from rpcfw._core.runtime.disk import stamp_of
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.listing import Listing
@@ -146,7 +147,6 @@ class FileRegistry:
             self._hub.publish(service, self._listing.registrations(service))
 
     def _last_watcher(self, service: str) -> None:
-        self._hub.forget(service)
         if self._task is not None and not self._hub.watched():
             self._task.cancel()
             self._task = None
@@ -215,11 +215,7 @@ def _check_file(
         before = os.fstat(file.fileno())
         data = file.read(MAX_FILE_BYTES + 1)
         after = os.fstat(file.fileno())
-    if (before.st_size, before.st_mtime_ns, before.st_ctime_ns) != (
-        after.st_size,
-        after.st_mtime_ns,
-        after.st_ctime_ns,
-    ):
+    if stamp_of(before) != stamp_of(after):
         # The file changed while it was being read. The empty digest ensures that the next check sees a change too.
         return _FileCheck(_FileVersion(after.st_ino, digest=b""))
     version = _FileVersion(after.st_ino, hashlib.blake2b(data, digest_size=16).digest())

@@ -215,7 +215,7 @@ class MemoryRegistry:
     def __init__(self, store: MemoryStore | None = None) -> None:
         self.store = store or MemoryStore()
         self.problem = ""
-        self._hub = SnapshotHub(first=self._publish, last=self._forget)
+        self._hub = SnapshotHub(first=self._publish)
         self._held: dict[str, tuple[Registration, object]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._context: contextvars.Context | None = None  # identifies the host in a simulation
@@ -284,9 +284,6 @@ class MemoryRegistry:
                 self._publish(watched)
         elif self._hub.is_watched(service):
             self._publish(service)
-
-    def _forget(self, service: str) -> None:
-        self._hub.forget(service)
 
     def _publish(self, service: str) -> None:
         self._remember_context()

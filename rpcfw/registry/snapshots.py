@@ -5,7 +5,7 @@ read, and delegates its own `watch()` to the hub. The hub combines updates for s
 limits the snapshot size.
 
 A registry that only reads watched services passes the sync callbacks `first` and `last`, which run on the event loop.
-Typically, `first` starts a task, and `last` cancels it and calls `forget()`.
+Typically, `first` starts a task, and `last` cancels it.
 """
 
 from __future__ import annotations
@@ -19,31 +19,26 @@ from rpcfw.registry.registration import Registration
 log = get_logger("rpcfw.registry")
 
 MAX_REGISTRATIONS = 50_000
-"""Default maximum number of registrations per service."""
+"""The maximum number of registrations per service.
+
+If there are more, a warning is logged and the list is sorted by key and truncated, so that all clients keep the same.
+"""
 
 
 class SnapshotHub:
     """Holds the latest registrations of each service and notifies watchers. Use it from a single event loop.
 
     Args:
-        first: Called with the service name when its first watcher starts.
+        first: Called with the service name when its first watcher starts. It must cause a `publish()`, because the
+            hub then discards a service's registrations when its last watcher ends.
         last: Called with the service name when its last watcher is closed or cancelled, or when the hub is closed.
-        limit: The maximum number of registrations per service. If there are more, a warning is logged and the list is
-            sorted by key and truncated, so that all clients see the same registrations.
     """
 
     def __init__(
-        self,
-        *,
-        first: Callable[[str], None] | None = None,
-        last: Callable[[str], None] | None = None,
-        limit: int = MAX_REGISTRATIONS,
+        self, *, first: Callable[[str], None] | None = None, last: Callable[[str], None] | None = None
     ) -> None:
-        if limit < 1:
-            raise ValueError(f"limit must be at least 1, got {limit}")
         self._first = first
         self._last = last
-        self._limit = limit
         self._known: dict[str, frozenset[Registration]] = {}
         # The arguments of `publish_view` that have not been read yet. They supersede the entries in `_known`.
         self._views: dict[str, Iterable[Registration]] = {}
@@ -134,11 +129,13 @@ class SnapshotHub:
             self._watchers[service] -= 1
             if not self._watchers[service]:
                 del self._watchers[service]
+                if self._first is not None:
+                    self.forget(service)
                 if self._last is not None:
                     self._last(service)
 
     def _bounded(self, service: str, snapshot: frozenset[Registration]) -> frozenset[Registration]:
-        if len(snapshot) <= self._limit:
+        if len(snapshot) <= MAX_REGISTRATIONS:
             self._over_limit.discard(service)
             return snapshot
         if service not in self._over_limit:
@@ -147,7 +144,7 @@ class SnapshotHub:
                 "%s has %d registrations, which exceeds the limit of %d; ignoring the excess",
                 service,
                 len(snapshot),
-                self._limit,
+                MAX_REGISTRATIONS,
             )
         by_key = sorted(snapshot, key=lambda registration: (registration.key, str(registration.endpoint)))
-        return frozenset(by_key[: self._limit])
+        return frozenset(by_key[:MAX_REGISTRATIONS])

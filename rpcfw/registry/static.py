@@ -38,7 +38,7 @@ class StaticRegistry:
     ) -> None:
         listed: Mapping[Any, Any] = endpoints if isinstance(endpoints, Mapping) else {ANY: endpoints}
         self._listing = Listing(listed)
-        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
+        self._hub = SnapshotHub(first=self._first_watcher)
         self.problem = ""
 
     @classmethod
@@ -91,9 +91,6 @@ class StaticRegistry:
     async def close(self) -> None:
         """Stop all watches. Safe to call more than once."""
         self._hub.close()
-
-    def _last_watcher(self, service: str) -> None:
-        self._hub.forget(service)
 
     def _first_watcher(self, service: str) -> None:
         self._hub.publish(service, self._listing.registrations(service))

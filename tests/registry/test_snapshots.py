@@ -110,11 +110,14 @@ async def test_a_watcher_cancelled_in_the_turn_it_is_woken_in_takes_nothing_from
     assert readers[1].cancelled()
 
 
-async def test_of_too_many_registrations_all_clients_keep_the_same(caplog: pytest.LogCaptureFixture) -> None:
+async def test_of_too_many_registrations_all_clients_keep_the_same(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rpcfw.registry.snapshots.MAX_REGISTRATIONS", 4)
     entries = [registration(7000 + number) for number in range(6)]
     rng = seeded_rng()
     seen: set[frozenset[Registration]] = set()
-    hub = SnapshotHub(limit=4)
+    hub = SnapshotHub()
     for _ in range(5):
         rng.shuffle(entries)
         hub.publish(ORDERS, entries)
@@ -125,8 +128,16 @@ async def test_of_too_many_registrations_all_clients_keep_the_same(caplog: pytes
     assert [record.message for record in caplog.records] == [
         "shop.Orders has 6 registrations, which exceeds the limit of 4; ignoring the excess"
     ]
-    with pytest.raises(ValueError, match="limit must be at least 1, got 0"):
-        SnapshotHub(limit=0)
+
+
+async def test_registrations_that_are_only_read_for_watchers_end_with_the_last_one() -> None:
+    hub = SnapshotHub(first=lambda service: hub.publish(service, [ONE]))
+    one, two = hub.watch(ORDERS), hub.watch(ORDERS)
+    assert await anext(one) == await anext(two) == {ONE}
+    await one.aclose()
+    assert hub.known(ORDERS) == {ONE}
+    await two.aclose()
+    assert hub.known(ORDERS) is None
 
 
 async def test_a_closed_board_keeps_nothing() -> None:

@@ -1,4 +1,4 @@
-"""File operations that differ between POSIX and Windows: locks, flushing a directory, and atomic replacement."""
+"""Portable file operations: detecting changes, locks, flushing a directory, and atomic replacement."""
 
 from __future__ import annotations
 
@@ -10,6 +10,19 @@ from pathlib import Path
 BINARY = getattr(os, "O_BINARY", 0)
 """The flag for `os.open` that stops Windows from translating line endings."""
 _REPLACE_DELAYS_S = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0) if sys.platform == "win32" else ()
+
+
+def stamp_of(status: os.stat_result) -> object:
+    """Return a value that changes if a file is modified or replaced."""
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def current_stamp(path: str | Path) -> object:
+    """Return the `stamp_of` a file, or None if it is missing or inaccessible."""
+    try:
+        return stamp_of(os.stat(path))
+    except OSError:
+        return None
 
 
 def try_lock(descriptor: int) -> bool:

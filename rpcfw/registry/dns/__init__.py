@@ -17,7 +17,6 @@ import re
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import MappingProxyType
-from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from rpcfw._core.runtime.backoff import Backoff
@@ -175,15 +174,13 @@ class DnsRegistry:
         if followed is None:
             finder = Finder(name, self._port, self._lookup, self._options)
             followed = self._followed[name] = _Followed(finder)
-            work = keep_running(
-                functools.partial(self._follow, followed), functools.partial(self._store_problem, followed)
-            )
+            report = functools.partial(self._store_problem, followed)
+            work = keep_running(functools.partial(self._follow, followed), report)
             followed.task = asyncio.create_task(work, name=f"follow {name} in DNS")
         elif followed.endpoints is not None:
             self._publish(service, followed.endpoints)
 
     def _last_watcher(self, service: str) -> None:
-        self._hub.forget(service)
         name = self._name_for(service)
         if any(self._name_for(watched) == name for watched in self._hub.watched()):
             return
@@ -237,14 +234,11 @@ class DnsRegistry:
                     await followed.requested.wait()
 
     def _publish(self, service: str, endpoints: Sequence[Ranked]) -> None:
-        self._hub.publish(
-            service,
-            (
-                # DNS has no versions. An empty one means "unknown", whereas the default would claim version 1.0.
-                Registration(service, endpoint, version="", priority=priority)
-                for endpoint, priority in endpoints
-            ),
-        )
+        # DNS has no versions. An empty one means "unknown", whereas the default would claim version 1.0.
+        listed = [
+            Registration(service, each.endpoint, version="", priority=each.priority) for each in endpoints
+        ]
+        self._hub.publish(service, listed)
 
     def _set_problem(self, followed: _Followed, problem: str, consequence: str = "") -> None:
         if problem and problem != followed.problem:
@@ -257,8 +251,6 @@ class DnsRegistry:
         self.problem = problems[0] if problems else ""
 
     def _name_for(self, service: str) -> str:
-        if SERVICE not in self._name:
-            return self._name
         return self._name.replace(SERVICE, re.sub("[^a-z0-9]+", "-", service.lower()).strip("-"))
 
 
@@ -267,7 +259,7 @@ class _Followed:
     """The polling state for one DNS name that the registry resolves periodically."""
 
     finder: Finder
-    task: asyncio.Task[Any] | None = None
+    task: asyncio.Task[None] | None = None
     endpoints: tuple[Ranked, ...] | None = None
     problem: str = ""
     requested: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)

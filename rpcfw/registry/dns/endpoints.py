@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
 from types import MappingProxyType
+from typing import NamedTuple
 
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint, check_scheme_option
 from rpcfw._core.text.logs import get_logger
@@ -69,8 +70,11 @@ class DnsOptions:
             )
 
 
-Ranked = tuple[Endpoint, int]
-"""An endpoint and its priority. Only the reachable endpoints with the lowest priority value are used."""
+class Ranked(NamedTuple):
+    """An endpoint and its priority. Only the reachable endpoints with the lowest priority value are used."""
+
+    endpoint: Endpoint
+    priority: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -116,7 +120,7 @@ class Finder:
         host = self._hosts[self.name] = await self._addresses(self.name)
         weight = self._options.weight
         endpoints = [
-            (self._endpoint(self.name, address, self._port, weight), 0) for address in host.addresses
+            Ranked(self._endpoint(self.name, address, self._port, weight)) for address in host.addresses
         ]
         return Found(tuple(endpoints), host.ttl_s, host.problem)
 
@@ -176,7 +180,7 @@ class Finder:
             for (address, port), weight in self._address_weights([*group]).items():
                 endpoint = self._endpoint(domain, address, port, weight)
                 # The targets are sorted, so an address that appears twice keeps its lowest priority number.
-                endpoints.setdefault(endpoint.address, (endpoint, priority))
+                endpoints.setdefault(endpoint.address, Ranked(endpoint, priority))
         return tuple(endpoints.values())
 
     def _address_weights(self, targets: Sequence[SrvRecord]) -> dict[tuple[str, int], int]:
@@ -226,9 +230,8 @@ class Finder:
         if not found and not all(answer.exists for answer in answers):
             return _Host(problem=_missing(host))
         if failure is None:
-            return _Host(
-                found, min((answer.ttl_s or 0.0 for answer in answers if answer.records), default=0.0)
-            )
+            ttls_s = [answer.ttl_s or 0.0 for answer in answers if answer.records]
+            return _Host(found, min(ttls_s, default=0.0))
         if not found:
             raise failure
         return _Host(found + kept, 0.0, str(failure))

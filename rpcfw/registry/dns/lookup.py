@@ -20,6 +20,8 @@ from collections.abc import Iterable, Mapping
 from types import ModuleType
 from typing import Any, Protocol
 
+from rpcfw._core.runtime.disk import current_stamp
+
 MISSING = "the DNS registry requires dnspython; install it with: pip install 'rpcfw[dns]'"
 _RESOLV_CONF = "/etc/resolv.conf"
 _HOSTS = os.path.expandvars(r"%SystemRoot%\System32\drivers\etc\hosts") if os.name == "nt" else "/etc/hosts"
@@ -115,7 +117,7 @@ class DnsResolver:
         with contextlib.suppress(ValueError):
             return [str(ipaddress.ip_address(host.removesuffix(".")))]
         name = host.removesuffix(".").lower()
-        if not self._nameserver and (listed := _read_hosts(_HOSTS, _version_of(_HOSTS)).get(name)):
+        if not self._nameserver and (listed := _read_hosts(_HOSTS, current_stamp(_HOSTS)).get(name)):
             return listed
         return ["127.0.0.1", "::1"] if name == "localhost" else []  # RFC 6761, section 6.3
 
@@ -199,7 +201,7 @@ class DnsResolver:
 
     def _current_resolver(self) -> Any:
         """Return dnspython's resolver. It reads the system's configuration only once, so replace it after a change."""
-        version = None if self._nameserver else _version_of(_RESOLV_CONF)
+        version = None if self._nameserver else current_stamp(_RESOLV_CONF)
         if self._resolver is None or version != self._file_version:
             self._resolver = self._configured()
             self._file_version = version
@@ -234,15 +236,6 @@ def _read_hosts(path: str, version: object) -> Mapping[str, set[str]]:
             for name in names:
                 hosts.setdefault(name.removesuffix(".").lower(), set()).add(address)
     return hosts
-
-
-def _version_of(path: str) -> object:
-    """Return a value that changes if a file is modified or replaced."""
-    try:
-        status = os.stat(path)
-    except OSError:
-        return None
-    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
 
 
 def _addresses_in(records: Iterable[Any]) -> tuple[str, ...]:

@@ -177,7 +177,6 @@ class EtcdRegistry:
 
     def _last_watcher(self, service: str) -> None:
         self._tasks.stop(service)
-        self._hub.forget(service)
         self._problems.report(service, "")
 
 

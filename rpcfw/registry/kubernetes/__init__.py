@@ -164,7 +164,6 @@ class KubernetesRegistry:
             self._publish(name)
 
     def _last_watcher(self, service: str) -> None:
-        self._hub.forget(service)
         del self._pods[service]
         name = self._name_for(service)
         if name not in map(self._name_for, self._hub.watched()):

@@ -192,7 +192,6 @@ class RedisRegistry:
         if not self._followers:
             self._tasks.stop(_LISTENER)
             self._problems.report("receiving changes", "")
-        self._hub.forget(service)
         self._problems.report(service, "")
 
     def _start_listener(self, rng: random.Random) -> None:

@@ -199,11 +199,9 @@ class RegistrationCache:
     def _registration(self, label: str, parts: Parts) -> Registration | None:
         assert parts.txt is not None
         # Use the lowest address, with IPv4 first, so that the choice does not depend on the order of the records.
-        credible = sorted(filter(self._credible, parts.addresses), key=_address_order)
+        credible = min(filter(self._credible, parts.addresses), key=_address_order, default=None)
         try:
-            registration = registration_of(
-                parts.txt, (credible or parts.addresses)[0], parts.port, self._group
-            )
+            registration = registration_of(parts.txt, credible or parts.addresses[0], parts.port, self._group)
             if registration is not None and not credible:  # the addresses of other groups do not matter
                 raise ValueError(
                     f"{', '.join(map(str, parts.addresses))} is not a valid server address on this network"
@@ -322,17 +320,17 @@ def _hashed_apart(
         }
         owners = collections.Counter(host for each in hosts.values() for host in each)
         for registration in duplicates:
-            own = [
-                ipaddress.ip_address(host) for host in hosts[_server_key(registration)] if owners[host] == 1
-            ]
-            yield _hashed_by(registration, min(own, key=_address_order)) if own else registration
+            own = [host for host in hosts[_server_key(registration)] if owners[host] == 1]
+            if own:
+                yield _hashed_by(registration, min(map(ipaddress.ip_address, own), key=_address_order))
+            else:
+                yield registration
 
 
 def _hashed_by(registration: Registration, host: Address) -> Registration:
     labels = MappingProxyType({**registration.endpoint.labels, WILDCARD_LABEL: str(host)})
-    return dataclasses.replace(
-        registration, endpoint=dataclasses.replace(registration.endpoint, labels=labels)
-    )
+    endpoint = dataclasses.replace(registration.endpoint, labels=labels)
+    return dataclasses.replace(registration, endpoint=endpoint)
 
 
 def _server_key(registration: Registration) -> Hashable:

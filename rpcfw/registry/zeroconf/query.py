@@ -117,11 +117,8 @@ class OneShotQuerier:
             for destination, labels in queries.items():
                 if destination is None or destination[0] in network:
                     for start in range(0, len(labels), _MAX_NAMES):
-                        _send(
-                            transport,
-                            _questions_for(query_id, labels[start : start + _MAX_NAMES]),
-                            destination,
-                        )
+                        questions = _questions_for(query_id, labels[start : start + _MAX_NAMES])
+                        _send(transport, questions, destination)
 
     def _new_query(self) -> Iterator[tuple[int, asyncio.DatagramTransport, IpNetwork]]:
         """Yield a new query ID for each socket, with the socket and its network."""

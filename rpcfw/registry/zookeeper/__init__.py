@@ -205,7 +205,6 @@ class ZooKeeperRegistry:
     def _last_watcher(self, service: str) -> None:
         del self._followers[service]
         self._tasks.stop(service)
-        self._hub.forget(service)
         self._problems.report(service, "")
 
 
