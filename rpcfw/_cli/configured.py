@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import rpcfw
-from rpcfw._cli.output import CommandError, Exit
+from rpcfw._cli.output import as_usage_error
 from rpcfw._core.checks.scopes import inside_only_for
 from rpcfw._core.text.logs import get_logger
 from rpcfw.config.config import SOURCES_VARIABLE, Config, default_sources
@@ -25,10 +25,8 @@ log = get_logger("rpcfw.config")
 
 def load(sources: Sequence[str], flags: dict[str, Any]) -> dict[str, Any]:
     """Return the server and log options that are set anywhere, and publish the sources in `RPCFW_CONFIG`."""
-    try:
+    with as_usage_error(ConfigError):
         options = asyncio.run(Config(OtherOptions, *sources, section="rpcfw", overrides=flags).reload())
-    except ConfigError as error:
-        raise CommandError(str(error), Exit.USAGE) from error
     if sources:
         os.environ[SOURCES_VARIABLE] = "\n".join(sources)  # for the application and the workers
     return options.model_dump(include={"server", "log"}, exclude_unset=True)

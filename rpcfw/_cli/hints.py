@@ -100,9 +100,9 @@ def tls_options(listen: Sequence[str]) -> str:
         if endpoint.transport.scheme != "tls":
             continue
         config = TlsConfig.from_endpoint(endpoint)
-        roots = config.ca or (
-            config.certificate if config.certificate and is_own_root(config.certificate) else None
-        )
+        roots = config.ca
+        if not roots and config.certificate and is_own_root(config.certificate):
+            roots = config.certificate
         trusted = f" --ca {shlex.quote(str(roots))}" if roots else ""
         return f"{trusted} --cert CERTIFICATE" if config.require_client_certificate else trusted
     return ""
@@ -126,8 +126,10 @@ def _credentials_hint(middleware: Iterable[Any]) -> str:
 
 def _flattened(middleware: Iterable[Any]) -> Iterator[Any]:
     for wrap in middleware:
-        scoped = inside_only_for(wrap)
-        yield from (wrap,) if scoped is None else _flattened(scoped)
+        if (scoped := inside_only_for(wrap)) is None:
+            yield wrap
+        else:
+            yield from _flattened(scoped)
 
 
 def _address(endpoint: Endpoint) -> str:

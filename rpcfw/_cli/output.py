@@ -62,6 +62,15 @@ class CommandError(Exception):
 
 
 @contextlib.contextmanager
+def as_usage_error(kind: type[Exception]) -> Iterator[None]:
+    """Convert an exception of this class in the block to a CommandError with `Exit.USAGE` and the same message."""
+    try:
+        yield
+    except kind as error:
+        raise CommandError(str(error), Exit.USAGE) from error
+
+
+@contextlib.contextmanager
 def reporting(*, as_json: bool = False, debug: bool = False) -> Iterator[None]:
     """Print any exception raised in the block on stderr, as text or JSON, and exit with the matching code."""
     try:

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 import rpcfw
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
-from rpcfw._cli.output import CommandError, Exit, say
+from rpcfw._cli.output import CommandError, Exit, as_usage_error, say
 from rpcfw._core.endpoint import configured_endpoint
 from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._core.text.text_input import TextError, text_of
@@ -74,9 +74,8 @@ def fix_hash_seed(*, is_worker: bool = False) -> None:
     if the command runs inside another program.
     """
     # Both the console script and `python -m rpcfw` import the command's `main` into `__main__`.
-    is_command = (
-        getattr(getattr(sys.modules["__main__"], "main", None), "__module__", "") == "rpcfw._cli.main"
-    )
+    main = getattr(sys.modules["__main__"], "main", None)
+    is_command = getattr(main, "__module__", "") == "rpcfw._cli.main"
     is_fixed = _ENVIRONMENT.get("PYTHONHASHSEED", "").isdecimal() and not sys.flags.ignore_environment
     if is_fixed or not (is_command or is_worker):
         return
@@ -101,7 +100,5 @@ def check_not_replicated(services: Sequence[Any]) -> None:
 def addresses_of(text: str) -> list[str]:
     """Parse comma-separated addresses, whose scheme defaults to tcp. Raises CommandError if one is invalid."""
     words = [word.strip() for word in text.split(",") if word.strip()]
-    try:
+    with as_usage_error(ValueError):
         return [configured_endpoint(word if "://" in word else f"tcp://{word}").address for word in words]
-    except ValueError as error:
-        raise CommandError(str(error), Exit.USAGE) from None

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from rpcfw._cli.output import CommandError, Exit, put, put_text, say, to_json
+from rpcfw._cli.output import CommandError, Exit, as_usage_error, put, put_text, say, to_json
 from rpcfw._cli.progress import ProgressLine
 from rpcfw.testing._scenario import ScenarioError, SeedOutcome, find, play
 from rpcfw.testing.seeds import LIMIT_S, Sweep
@@ -68,10 +68,8 @@ def play_many(
 
 def replay(target: str, seed: int, *, whole: bool, page: Path | None, as_json: bool) -> None:
     """Run a scenario with one seed in this process and print the result. Exits with `Exit.FAILED` if the run fails."""
-    try:
+    with as_usage_error(ScenarioError):
         scenario = find(target)
-    except ScenarioError as error:
-        raise CommandError(str(error), Exit.USAGE) from error
     played = play(scenario, seed)
     outcome, trace = played.outcome(), played.simulation.trace
     if page is not None:

@@ -20,7 +20,7 @@ from rpcfw._cli.bench.report import BenchReport, time_in_words
 from rpcfw._cli.bench.results import Results
 from rpcfw._cli.call.arguments import read_arguments, with_messages
 from rpcfw._cli.call.show import callable_method, method_name
-from rpcfw._cli.output import CommandError, Exit, put_rendered, to_json
+from rpcfw._cli.output import CommandError, Exit, as_usage_error, put_rendered, to_json
 from rpcfw._cli.progress import ProgressLine
 from rpcfw._cli.serve.run import loop_factory
 from rpcfw._cli.serve.signals import on_signals
@@ -108,13 +108,11 @@ async def _resolved(options: BenchOptions) -> BenchTarget:
     name = method_name(service, name, schema)
     method = callable_method(schema, name)
     _check_method_supported(schema, method)
-    try:
+    with as_usage_error(ValueProblem):
         typed = with_messages(schema)
         arguments = read_arguments(
             typed["methods"][name], typed["definitions"], options.pairs, document=options.arguments
         )
-    except ValueProblem as problem:
-        raise CommandError(str(problem), Exit.USAGE) from None
     if options.interface is not None:
         _, spec = interface_of(options.interface)
         # Report invalid arguments once instead of in each process.

@@ -15,7 +15,16 @@ from rpcfw._cli.access import Access
 from rpcfw._cli.call.arguments import read_arguments, read_data, with_messages
 from rpcfw._cli.call.item_input import ItemInput
 from rpcfw._cli.call.show import callable_method, method_name
-from rpcfw._cli.output import CommandError, Exit, put, put_content, put_text, say, say_text, to_json
+from rpcfw._cli.output import (
+    CommandError,
+    as_usage_error,
+    put,
+    put_content,
+    put_text,
+    say,
+    say_text,
+    to_json,
+)
 from rpcfw._cli.targets import TargetServers
 from rpcfw._cli.values import ValueProblem, ValueReader
 from rpcfw._client.client import DEFAULT_TIMEOUT_S
@@ -100,11 +109,9 @@ async def _call(options: CallOptions) -> None:
         method = callable_method(typed, name)
         # `with_messages` returns the same schema if there are no protobuf messages to convert.
         show: Show = (lambda value, _: value) if typed is schema else ValueReader(typed["definitions"]).shown
-        try:
+        with as_usage_error(ValueProblem):
             data = _data(schema, options)
             arguments = _arguments(method, typed["definitions"], options) if data is None else {}
-        except ValueProblem as problem:
-            raise CommandError(str(problem), Exit.USAGE) from None
         replied: dict[str, str | bytes] = {}
         route = CallRoute()
         stub = GenericStub(servers.client, service_from_schema(schema)).with_options(

@@ -397,8 +397,7 @@ class LiveInventory:
         self._following[name] = asyncio.get_running_loop().create_task(self._watch(name))
 
     async def _watch(self, name: str) -> None:
-        watch: Any = self._registry.watch(name)
-        async with contextlib.aclosing(watch) as snapshots:
+        async with contextlib.aclosing(self._registry.watch(name)) as snapshots:
             async for snapshot in snapshots:
                 self._listed[name] = snapshot
                 self._is_list_stale = True

@@ -10,7 +10,7 @@ import typer
 
 from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
 from rpcfw._cli.options import DebugOption, JsonOption
-from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, to_json
+from rpcfw._cli.output import CommandError, Exit, as_usage_error, put, put_table, reporting, to_json
 
 app = command_group("Inspect configuration.")
 
@@ -48,7 +48,7 @@ def show(
             model = load(settings) if ":" in settings else None
         if not (isinstance(model, type) and issubclass(model, BaseModel)):
             raise CommandError(f"--settings {settings} is not a settings class; use MODULE:NAME", Exit.USAGE)
-        try:
+        with as_usage_error(ConfigError):
             config = Config(model, *sources or (), section="rpcfw" if model is OtherOptions else None)
             # If a source is unreachable or invalid, `Config` falls back to a saved copy of that source. This command
             # must report the problem, so disable the fallback.
@@ -59,8 +59,6 @@ def show(
                 # Rules are combined one by one rather than merged as tables, so they are explained separately.
                 found = [each for each in found if not each.key.startswith("rpcfw.rules")]
                 found += explain(config._layers(config._applied))
-        except ConfigError as error:
-            raise CommandError(str(error), Exit.USAGE) from None
         if as_json:
             put(to_json([setting._asdict() for setting in found]))
         else:

@@ -175,16 +175,16 @@ class Console:
         `expected` is the value that must still be in effect, in JSON. It is "null" if there must be no such rule.
         """
         await self.unlock()
-        rule, author = self._rules.spelled(target, kind, key), _signed(author)
+        rule = self._rules.spelled(target, kind, key)
+        author = _signed(author)
         with _rejecting_input():
             new = _new_value(value)
             old = parse_json(expected) if expected else ...  # `...` accepts any current value
             async with self._editing:
                 before = self._rules.combined.rules
                 warning = await self._require_sources().edit(rule, new, old, author)
-        return self._edited(
-            rule, before, f"{author}: {'removed' if value is None else f'set to {value:.500}'}", warning
-        )
+        action = "removed" if value is None else f"set to {value:.500}"
+        return self._edited(rule, before, f"{author}: {action}", warning)
 
     async def undo(self, source: str, id: int, author: str = "") -> str | None:
         """Undo a change in the history of a source. Return a warning, if any."""
@@ -236,9 +236,8 @@ class Console:
     def _publish(self, **parts: Any) -> None:
         if self._rules.sources:
             parts["roles"] = roles(self._rules.combined.rules, self._entries)
-            parts["rules"] = self._rules.summary(
-                self._fleet.warnings(self._rules.combined.rules, self._entries)
-            )
+            warnings = self._fleet.warnings(self._rules.combined.rules, self._entries)
+            parts["rules"] = self._rules.summary(warnings)
         self._state = {**self._state, **parts}
         self._changed.notify()
 

@@ -23,7 +23,7 @@ from rpcfw._cli.call.inventory import SERVING, UNKNOWN, InventoryEntry
 from rpcfw._core.metadata import grouped
 from rpcfw.config.rules.matching import RuleKey, selects
 from rpcfw.config.rules.model import Canary, Rules, TargetRules
-from rpcfw.config.rules.routing import Routing, _Plan
+from rpcfw.config.rules.routing import Routing, RoutingPlan
 
 ANY_METHOD = "_"
 """The method name of a sample call that is not meant to match a route by its method."""
@@ -46,11 +46,11 @@ class DryRun:
         self.live: list[Any] = [each.registration for each in entries if each.health in (SERVING, UNKNOWN)]
         self.routing = Routing(service, table, balancer=None)
 
-    def plan(self, sample: CallSample, draw: float) -> _Plan:
+    def plan(self, sample: CallSample, draw: float) -> RoutingPlan:
         """Return the live instances that may receive a call, and the filters that were applied or ignored."""
         method = SimpleNamespace(service=self._service, name=sample.method)
         call: Any = SimpleNamespace(method=method, metadata=dict(sample.metadata), draw=draw)
-        return self.routing._plan(self.live, self._known, call, is_usable=lambda *_: True)
+        return self.routing.plan(self.live, self._known, call, is_usable=lambda *_: True)
 
     def rules_behind(self, filter_name: str) -> list[RuleKey]:
         """Return the rules that make up a filter, whose name is like "shop.Orders route beta"."""
@@ -91,7 +91,8 @@ def new_dangers(
     old = before.services.get(service, TargetRules())
     new = after.services.get(service, TargetRules())
     own = [entry for entry in entries if entry.registration.service == service]
-    old_run, new_run = DryRun(service, old, own), DryRun(service, new, own)
+    old_run = DryRun(service, old, own)
+    new_run = DryRun(service, new, own)
     # The change could exclude any instance, so sample the tags of all instances.
     calls = samples([old, new], [entry.registration for entry in own])
     # For a button, raising the old canary's share or removing its rule counts as a danger.
@@ -109,11 +110,11 @@ def _danger(dry_run: DryRun, call: CallSample, draw: float, limit: Canary | None
     plan = dry_run.plan(call, draw)
     if not dry_run.live or any(rule.is_forced for rule in plan.ignored):
         return "No permitted instance would be left, so calls would fail."
-    if any(rule in dry_run.routing._enabled for rule in plan.ignored):
+    if any(rule in dry_run.routing.enabled for rule in plan.ignored):
         return "No instance would be left, so calls would fall back to drained instances."
     if limit and draw >= limit.percent and any(selects(limit, node) for node in plan.nodes):
         return _beyond_share(limit)
-    if dry_run.table.canary and any(rule in dry_run.routing._stable for rule in plan.ignored):
+    if dry_run.table.canary and any(rule in dry_run.routing.stable for rule in plan.ignored):
         return _beyond_share(dry_run.table.canary)
     return ""
 
@@ -135,9 +136,8 @@ def routing_warnings(
     if not dry_run.live:
         return
     routing = dry_run.routing
-    # `_exclusions` keeps calls away from drained instances and a rolled-back canary, and `_stable` limits a canary to
-    # its share. If one of these filters leaves no instance, calls fail or reach the instances that it should exclude.
-    excluding = routing._exclusions + routing._stable
+    # If one of these filters leaves no instance, calls fail or reach the instances that it should exclude.
+    excluding = routing.exclusions + routing.stable
     # `routing.excludes` tests whether one instance is drained or belongs to a rolled-back canary.
     calls = samples([table], [*filter(routing.excludes, dry_run.live)])
     for call, (draw, _) in itertools.product(calls, canary_ranges([table])):
@@ -145,7 +145,7 @@ def routing_warnings(
         applied = [each for each, _, _ in plan.applied]
         if failed := [each for each in plan.ignored if each.is_forced or each in excluding]:
             effect = "fail" if any(each.is_forced for each in failed) else "fall back to excluded ones"
-            for cause in failed + [each for each in applied if each in routing._exclusions]:
+            for cause in failed + [each for each in applied if each in routing.exclusions]:
                 for rule in dry_run.rules_behind(cause.name):
                     yield rule, f"the rules leave no serving instance, so calls {effect}"
         elif (include_tagged_calls or not call.metadata) and any(map(routing.excludes, plan.nodes)):

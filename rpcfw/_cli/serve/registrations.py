@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Self
 
 from rpcfw._cli.hints import LOOPBACK
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
-from rpcfw._cli.output import CommandError, Exit, say
+from rpcfw._cli.output import CommandError, Exit, as_usage_error, say
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint, configured_endpoint
 from rpcfw._core.endpoint import without_password as shown
 from rpcfw._core.server_settings import ServerSettings
@@ -147,10 +147,8 @@ def probe_errors(listen: str) -> Iterator[None]:
 
 
 def _parsed(url: str) -> Endpoint:
-    try:
+    with as_usage_error(ValueError):
         return configured_endpoint(url)
-    except ValueError as error:
-        raise CommandError(str(error), Exit.USAGE) from None
 
 
 def _reject_wildcard(endpoint: Endpoint) -> None:

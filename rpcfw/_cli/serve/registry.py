@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import rpcfw
 from rpcfw._cli.hints import LOOPBACK
-from rpcfw._cli.output import CommandError, Exit, say
+from rpcfw._cli.output import CommandError, Exit, as_usage_error, say
 from rpcfw._cli.replication import read_secret
 from rpcfw._cli.serve.app_loader import opened
 from rpcfw._cli.serve.log import start_logging
@@ -56,12 +56,10 @@ def run(listen: Sequence[str], lease_s: float, options: PeerOptions, limits: Seq
     bounds = _bounds(limits)
 
     def make() -> rpcfw.Server:
-        try:
+        with as_usage_error(ValueError):
             if peers:
                 return _replicated(listen, lease_s, bounds, peers, options)
             return serve(listen, lease_s=lease_s, bounds=bounds)
-        except ValueError as error:
-            raise CommandError(str(error), Exit.USAGE) from error
 
     def on_serving(server: rpcfw.Server, hint: str) -> None:
         # Ignore the example call in `hint`, and show how servers and clients use the registry instead.
@@ -84,10 +82,8 @@ def endpoint_url(address: str) -> str:
     """Convert ``host:port``, or the ``rpcfw://`` URL of one registry, to an endpoint's URL. Raises CommandError."""
     if not address.startswith("rpcfw://"):
         return as_url(address)
-    try:
+    with as_usage_error(ValueError):
         endpoints, name, _ = endpoints_of(address)
-    except ValueError as error:
-        raise CommandError(str(error), Exit.USAGE) from None
     if name or len(endpoints) > 1:
         raise CommandError(f"{address}: expected only this registry's own host and port", Exit.USAGE)
     return str(endpoints[0])

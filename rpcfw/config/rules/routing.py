@@ -40,7 +40,7 @@ class _Filter(NamedTuple):
 
 
 @dataclasses.dataclass(slots=True)
-class _Plan:
+class RoutingPlan:
     """The result of applying the routing rules to one call.
 
     `nodes` has the permitted nodes. `applied` has each filter that took effect, with the number of nodes before and
@@ -82,6 +82,11 @@ class Routing:
         rules: The service's rules.
         balancer: The balancer that a rule selected, if any.
         earlier: The version that this one replaces, if any.
+
+    Attributes:
+        enabled: The filters that remove disabled nodes, and nodes that a rule gives the weight 0.
+        stable: The filter that keeps a canary to its share, if there is a canary.
+        exclusions: `enabled`, and also `stable` if the canary is rolled back.
     """
 
     def __init__(
@@ -93,7 +98,7 @@ class Routing:
         self._weights = {address: weight for address, weight in rules.weight.items() if weight}
         self._weight_rule: _WeightRule | None = None
         self._reported: set[str] = set()
-        self._enabled = self._enabled_filters()
+        self.enabled = self._enabled_filters()
         # The order must not depend on the document, because stores and merges may reorder keys.
         routes = sorted(rules.route.items(), key=lambda item: (-_condition_count(item[1]), item[0]))
         self._routes = [(route, self._selecting(f"route {name}", route)) for name, route in routes]
@@ -105,15 +110,15 @@ class Routing:
             self._untagged.append(self._filter("by_tag", lambda node: not node.endpoint.labels.get(tag)))
             self._tag.append(self._tag_filter(tag))
         self._canary: list[_Filter] = []
-        self._stable: list[_Filter] = []
+        self.stable: list[_Filter] = []
         if (canary := rules.canary) is not None:
             name = f"canary {canary.percent:g}%"
             self._canary.append(self._selecting(name, canary))
-            self._stable.append(
+            self.stable.append(
                 self._filter(f"{name} (stable)", lambda node: not selects(canary, node), canary.force)
             )
-        self._rolled_back = self._stable if canary and not canary.percent else []
-        self._exclusions = self._enabled + self._rolled_back
+        self._rolled_back = self.stable if canary and not canary.percent else []
+        self.exclusions = self.enabled + self._rolled_back
         # The routes and tags that have ever selected a stable node.
         # An entry is (filter name, "") for a route, and (filter name, the call's tag) for `by_tag`.
         self._non_previews: set[tuple[str, str]] = self._inherited_non_previews(earlier)
@@ -169,7 +174,7 @@ class Routing:
     def is_empty(self) -> bool:
         """Whether no rule affects the choice of a node."""
         return not (
-            self._enabled or self._routes or self._tag or self._canary or self._weights or self._balancer
+            self.enabled or self._routes or self._tag or self._canary or self._weights or self._balancer
         )
 
     def permitted(
@@ -182,12 +187,12 @@ class Routing:
         `_client/cluster/pool.py` compares penalties to decide whether connecting to more nodes would satisfy more
         rules. `known` has all servers of the service, including those without a connection.
         """
-        plan = self._plan(nodes, known, call, lambda *_: True)
+        plan = self.plan(nodes, known, call, lambda *_: True)
         # If no known node has the call's tag, other nodes would do no better, so it adds no penalty.
         counted = [rule for rule in plan.ignored if rule not in self._tag or rule.apply(known, call)]
         # Ignoring an exclusion costs as much as ignoring all other filters together. Those are the routes and four
-        # more: `_tag`, `_untagged`, `_canary` and `_stable`.
-        penalty = sum(len(self._routes) + 4 if rule in self._exclusions else 1 for rule in counted)
+        # more: `_tag`, `_untagged`, `_canary` and `stable`.
+        penalty = sum(len(self._routes) + 4 if rule in self.exclusions else 1 for rule in counted)
         return plan.nodes, penalty, any(rule.is_forced for rule in plan.ignored)
 
     def can_move(self, nodes: Sequence[Any], known: Sequence[Node], call: RuledCall) -> bool:
@@ -198,7 +203,7 @@ class Routing:
         # Skip a canary that is not forced, because its calls may also move to the stable nodes.
         return any(
             not cast("Any", node).peer.stalled
-            for node in self._plan(nodes, known, call, lambda rule, *_: not self._allows_failover(rule)).nodes
+            for node in self.plan(nodes, known, call, lambda rule, *_: not self._allows_failover(rule)).nodes
         )
 
     def excludes(self, node: Node, *, always: bool = False) -> bool:
@@ -220,7 +225,7 @@ class Routing:
 
     def check_sole(self, nodes: Sequence[Any], call: RuledCall) -> None:
         """Raise RpcError if a forced rule excludes the only server of a client."""
-        for rule in self._plan(nodes, nodes, call, lambda *_: True).ignored:
+        for rule in self.plan(nodes, nodes, call, lambda *_: True).ignored:
             if rule.is_forced:
                 raise _unmet_rule_error(rule, call)
             self._note_ignored(rule, call)
@@ -245,13 +250,13 @@ class Routing:
                 return False
             return (
                 rule.is_forced
-                or rule in self._exclusions
+                or rule in self.exclusions
                 or candidates.has_method(left)
                 or not candidates.has_method(nodes)
             )
 
         while True:
-            plan = self._plan(candidates.reachable, candidates.known, call, is_usable)
+            plan = self.plan(candidates.reachable, candidates.known, call, is_usable)
             for rule in plan.ignored:
                 if rule.is_forced:
                     raise _unmet_rule_error(rule, call)
@@ -287,11 +292,11 @@ class Routing:
         """Return whether a rule is skipped while its nodes fail. That only applies to a canary that is not forced."""
         return rule in self._canary and not rule.is_forced
 
-    def _plan(
+    def plan(
         self, nodes: Sequence[Node], known: Sequence[Node], call: RuledCall, is_usable: Callable[..., bool]
-    ) -> _Plan:
+    ) -> RoutingPlan:
         """Apply the exclusions, and then the first route, tag or share of the canary that leaves a usable node."""
-        plan = _Plan(nodes)
+        plan = RoutingPlan(nodes)
 
         def apply(rule: _Filter) -> bool:
             left = rule.apply(plan.nodes, call) if plan.nodes else ()
@@ -302,7 +307,7 @@ class Routing:
             plan.ignored.append(rule)
             return False
 
-        for rule in self._enabled:
+        for rule in self.enabled:
             apply(rule)
         canary = self._rules.canary
         has_tried_stable = False
@@ -311,7 +316,7 @@ class Routing:
             is_preview = canary is not None and self._is_preview(rule, route, tag, known, call)
             # An ordinary route, such as one for a zone, must not reach the nodes of a rolled-back canary.
             if self._rolled_back and not is_preview and not has_tried_stable:
-                apply(self._stable[0])
+                apply(self.stable[0])
                 has_tried_stable = True
             if apply(rule):
                 return plan
@@ -320,7 +325,7 @@ class Routing:
         if canary and call.draw < canary.percent and apply(self._canary[0]):
             return plan
         if canary and not has_tried_stable:
-            apply(self._stable[0])
+            apply(self.stable[0])
         for rule in self._untagged:
             apply(rule)
         return plan
@@ -357,7 +362,7 @@ class Routing:
         # The rule selects no stable node now. But a route such as zone=eu also looks like that if its stable nodes have
         # been down since this client started. To override a forced rollback, a route must therefore name its nodes
         # explicitly: by address, or by one of the canary's labels or its version.
-        if route is None or route.addresses or not self._stable[0].is_forced:
+        if route is None or route.addresses or not self.stable[0].is_forced:
             return True
         return bool(
             route.labels.items() & canary.labels.items()
