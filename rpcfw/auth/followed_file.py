@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, TypeVar
 
+from rpcfw._core.runtime.disk import current_stamp
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.text_input import TextError, text_of
 
@@ -72,8 +73,8 @@ class FollowedFile(Generic[T]):
     Args:
         path: The path of the file.
         parse: Converts the file's bytes to a value. If it raises ValueError, the message must not quote the content.
-        if_empty: The value once the file has been empty for a few seconds. Pass one that admits nobody if the file
-            grants access. By default, an empty file is ignored like any other invalid one.
+        if_empty: The value once the file has been empty for a few seconds. If the file grants access, pass a
+            value that matches no credentials. By default, an empty file is ignored like any other invalid one.
     """
 
     def __init__(self, path: Path, parse: Callable[[bytes], T], *, if_empty: T | None = None) -> None:
@@ -82,13 +83,13 @@ class FollowedFile(Generic[T]):
         self._if_empty = if_empty
         # The Unix time since which the file has been empty. It is reset once `changed` has reported that.
         self._emptied_at = math.inf
-        self._stamp: tuple[int, ...] | None = None
+        self._stamp: object = None
         self._is_unreadable = False  # a lack of file descriptors can end without a change of the file
         self._checked_at = -math.inf
 
     def read(self) -> T:
         """Read and parse the file. Raises ValueError, with the path in the message, if that fails."""
-        self._stamp = self._current_stamp()
+        self._stamp = current_stamp(self.path)
         self._is_unreadable = False
         self._emptied_at = math.inf
         try:
@@ -113,7 +114,7 @@ class FollowedFile(Generic[T]):
         if 0 <= now - self._checked_at < _CHECK_INTERVAL_S:
             return None
         self._checked_at = now
-        has_changed = self._current_stamp() != self._stamp
+        has_changed = current_stamp(self.path) != self._stamp
         if has_changed or self._is_unreadable:
             try:
                 return self.read()
@@ -123,7 +124,7 @@ class FollowedFile(Generic[T]):
                     logger.warning("%s; still using its previous content", error)
         if not self._stays_empty:
             return None
-        logger.warning("%s is empty, so it admits nobody", self.path)
+        logger.warning("%s is empty, so its previous credentials are revoked", self.path)
         self._emptied_at = math.inf
         return self._if_empty
 
@@ -134,13 +135,6 @@ class FollowedFile(Generic[T]):
     def force_check(self) -> None:
         """Make the next call to `changed` check the file regardless of the polling interval."""
         self._checked_at = -math.inf
-
-    def _current_stamp(self) -> tuple[int, ...] | None:
-        try:
-            found = os.stat(self.path)
-        except OSError:
-            return None
-        return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
 
 
 def _is_blank(data: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""A token or key file that stays empty admits nobody. One that is being rewritten still does."""
+"""A token or key file that stays empty revokes its credentials. One that is being rewritten does not."""
 
 import json
 import os
@@ -63,7 +63,7 @@ async def test_a_file_that_stays_empty_admits_nobody(guarded, blank, skew_s, clo
     clock.now += 3
     assert not await is_admitted()
     assert not await is_admitted()
-    assert caplog.text.count("is empty, so it admits nobody") == 1
+    assert caplog.text.count("is empty, so its previous credentials are revoked") == 1
     write(path, content)
     assert await is_admitted()
 
@@ -73,7 +73,7 @@ async def test_an_idle_server_rejects_the_first_call(guarded, caplog):
     assert await is_admitted()
     write(path, b"", at=NOW - 60)
     assert not await is_admitted()
-    assert caplog.messages == [f"{path} is empty, so it admits nobody"]
+    assert caplog.messages == [f"{path} is empty, so its previous credentials are revoked"]
 
 
 @pytest.mark.parametrize("is_valid", [True, False])
@@ -98,4 +98,4 @@ async def test_an_emptied_statistics_or_admin_token_admits_nobody(metadata, tmp_
     enter_call(Call(rpcfw.spec_of(Orders).methods["get"], ()).with_metadata(metadata))
     with pytest.raises(rpcfw.RpcError, match="missing or wrong"):
         require_token(current())
-    assert "admits nobody" in caplog.text
+    assert "credentials are revoked" in caplog.text
