@@ -148,5 +148,5 @@ def error_to_keep(method: MethodSpec, error: Exception) -> Exception:
     sent = translated(error, method.raises)
     if isinstance(sent, (RpcError, *method.raises)):
         return copy_error(sent)
-    message = f"{method.path} failed with {type(error).__name__}; the server's log has the traceback"
+    message = f"{method.path} failed with {type(error).__name__}; see the server's log for the traceback"
     return internal(RpcError(Code.UNKNOWN, message, executed=True), is_logged=True)
