@@ -31,9 +31,8 @@ def check_rolls_back(connection: Connection, prefix: str | None) -> None:
         if rolls_back and not (driver.in_transaction or pooled.info.get("rpcfw_begins")):
             connection.execute(text(f"DELETE FROM {prefix or ''}rpcfw_outbox_keys WHERE 0"))
             rolls_back = pooled.info["rpcfw_begins"] = driver.in_transaction
-        rolls_back = (
-            rolls_back or driver.in_transaction
-        )  # an engine may turn on autocommit, and emit BEGIN itself
+        # An engine may turn on autocommit, and emit BEGIN itself.
+        rolls_back = rolls_back or driver.in_transaction
     if not rolls_back:
         raise ValueError(
             "the session commits each statement, so a rollback would not discard the record of a message; "

@@ -42,6 +42,6 @@ async def held_steps(store: Store) -> list[HeldStep]:
     # The column `id` identifies the step, so it becomes `branch`. `HeldStep.id` comes from `transaction_id`.
     for branch, stored_id, is_claimed, arguments, column in await fetch(store, query):
         id = _CLAIM_SUFFIX.sub("", stored_id) if is_claimed else stored_id
-        method = stored_method(column)[0] or None
+        method = stored_method(column).path or None
         found.append(HeldStep(id, branch, method, created_at_ms(branch) / 1000, stored_names(arguments)))
     return found

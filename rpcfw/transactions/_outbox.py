@@ -16,8 +16,8 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from rpcfw._core.codec import plan_of
+from rpcfw._core.codec.common.functions import joined
 from rpcfw.transactions._context import current_trace
-from rpcfw.transactions._participant import joined
 from rpcfw.transactions._store import (
     FORMAT,
     Connection,

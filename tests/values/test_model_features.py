@@ -19,13 +19,13 @@ import rpcfw
 import rpcfw.raft
 from rpcfw import transactions as tx
 from rpcfw._core.codec import plan_of
+from rpcfw._core.codec.common.functions import joined
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.snapshot import ROW, snapshot
 from rpcfw.http import Http, Query, get, post
 from rpcfw.middleware.idempotency.digest import digest_of
 from rpcfw.raft.services import values as state
 from rpcfw.raft.services.layout import description_of, union_names
-from rpcfw.transactions._participant import joined
 from rpcfw.transactions._versions import TypeVersion
 from rpcfw.transactions.redis import _with_secrets
 from tests.support.one_tenant import one_tenant_cache

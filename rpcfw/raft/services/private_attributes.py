@@ -12,7 +12,7 @@ from __future__ import annotations
 import collections
 import functools
 from collections.abc import Callable, Container, Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -69,9 +69,8 @@ def _description_of_default(cls: Any, name: str, declared: Any) -> str:
     try:
         values.encode(name, declared, default)
         return digest_of((default,), generated=False).hex()
-    except (
-        Exception
-    ):  # an object that is not data, such as a random generator, may differ between members too
+    except Exception:
+        # An object that is not data, such as a random generator, may differ between members too.
         return ""
 
 
@@ -98,10 +97,21 @@ def _type_of(model: Any, name: str) -> Any:
 
 # ----------------------------------------------------------------------------------------------------- saving
 
-_Slot = tuple[int, Any, Any]
-"""The position of a model in its column, its private attribute, and the value that decoding gives that attribute."""
-_Way = tuple[tuple[str, Any] | None, Any]
-"""The kind and data of the correction that stores a value, if it needs one, and the restored value."""
+
+class _Slot(NamedTuple):
+    """The position of a model in its column, its private attribute, and the value that decoding gives the attribute."""
+
+    at: int
+    value: Any
+    derived: Any
+
+
+class _Way(NamedTuple):
+    """The value that a way of storing would restore, and the kind and data of its correction, if it needs one."""
+
+    restored: Any
+    kind: str = ""
+    data: Any = None
 
 
 def state_corrections(live: dict[str, Any], restored: dict[str, Any]) -> tuple[list[Correction], list[str]]:
@@ -116,11 +126,12 @@ class _PrivateColumn(ValueColumn):
     """One private attribute of some of the models in a column."""
 
     def __init__(self, models: ValueColumn, name: str, slots: list[_Slot], restored: list[Any]) -> None:
-        super().__init__(name, [value for _, value, _ in slots], restored)
-        self._models, self._model_slots = models, slots
+        super().__init__(name, [slot.value for slot in slots], restored)
+        self._models = models
+        self._model_slots = slots
 
     def place(self, at: int) -> Place:
-        return [*self._models.place(self._model_slots[at][0]), _PRIVATE, self._step]
+        return [*self._models.place(self._model_slots[at].at), _PRIVATE, self._step]
 
 
 class _PrivateAttributes:
@@ -156,8 +167,10 @@ class _PrivateAttributes:
         for at in positions:
             derived = (getattr(models.restored[at], _PRIVATE) or {}).get(name, MISSING)
             value = (getattr(models.live[at], _PRIVATE) or {}).get(name, derived)
-            if value is not derived:
-                (shared if id(value) in self._known_ids else slots).append((at, value, derived))
+            if value is derived:
+                continue
+            group = shared if id(value) in self._known_ids else slots
+            group.append(_Slot(at, value, derived))
         # These objects are stored in another place, as a `_parent` is, so they only need to be shared.
         self._state.mutable.append(_PrivateColumn(models, name, shared, [MISSING] * len(shared)))
         # One value can make the comparison of many fail, so try those that remain individually.
@@ -168,9 +181,9 @@ class _PrivateAttributes:
         """Restore values in the first way that works, which is the smallest. Return the slots that remain."""
         for way_of in _derive, _as_data, _as_declared:
             try:
-                ways = [way_of(models.restored[at], name, value, derived) for at, value, derived in slots]
+                ways = [way_of(models.restored[slot.at], name, slot) for slot in slots]
                 chosen = [slot for slot, way in zip(slots, ways, strict=True) if way]
-                column = _PrivateColumn(models, name, chosen, [way[1] for way in ways if way])
+                column = _PrivateColumn(models, name, chosen, [way.restored for way in ways if way])
                 found = Comparison([column])
             except Exception as error:  # a private attribute can hold any object, with any `__eq__`
                 logger.debug("%s failed for the private attribute %s: %r", way_of.__name__, name, error)
@@ -178,8 +191,9 @@ class _PrivateAttributes:
             would_change_derived_value = way_of is _derive and found.corrections
             if found.losses or would_change_derived_value:
                 continue
-            stored = enumerate(way[0] for way in ways if way)
-            self._state.corrections += [(*each, [column.place(at)]) for at, each in stored if each]
+            for at, way in enumerate(filter(None, ways)):
+                if way.kind:
+                    self._state.corrections.append((way.kind, way.data, [column.place(at)]))
             self._state.corrections += found.corrections
             self._state.mutable += found.mutable
             self._known_ids.update(each for column in found.mutable for each in column.mutable_ids())
@@ -187,18 +201,21 @@ class _PrivateAttributes:
         return slots
 
 
-def _derive(_model: Any, _name: str, value: Any, derived: Any) -> _Way | None:
-    cls: Any = type(value)
-    has_no_equality = cls.__eq__ is object.__eq__  # as for a lock; `Comparison` then decides
-    return (None, derived) if cls is type(derived) and (has_no_equality or value == derived) else None
+def _derive(_model: Any, _name: str, slot: _Slot) -> _Way | None:
+    cls = type(slot.value)
+    if cls is not type(slot.derived):
+        return None
+    equality: object = cls.__eq__
+    has_no_equality = equality is object.__eq__  # as for a lock; `Comparison` then decides
+    return _Way(slot.derived) if has_no_equality or slot.value == slot.derived else None
 
 
-def _as_data(_model: Any, _name: str, value: Any, _derived: Any) -> _Way | None:
+def _as_data(_model: Any, _name: str, slot: _Slot) -> _Way | None:
     """Store built-in data, which needs no annotation. A further correction restores a deque or a `Counter`."""
-    data = [*value] if isinstance(value, collections.deque) else value
+    data = [*slot.value] if isinstance(slot.value, collections.deque) else slot.value
     if kind := _data_type_of(type(data)):
         encoded = msgspec.msgpack.encode(data)
-        return ("data", (encoded, kind.__name__)), msgspec.msgpack.decode(encoded, type=kind)
+        return _Way(msgspec.msgpack.decode(encoded, type=kind), "data", (encoded, kind.__name__))
     return None
 
 
@@ -207,10 +224,10 @@ def _data_type_of(cls: type) -> type | None:
     return next((base for base in cls.__mro__ if base in DATA_TYPES.values()), None)
 
 
-def _as_declared(model: Any, name: str, value: Any, _derived: Any) -> _Way:
+def _as_declared(model: Any, name: str, slot: _Slot) -> _Way:
     declared = _type_of(model, name)
-    encoded = bytes(values.encode(name, declared, value))
-    return (_DECLARED, encoded), values.decode(name, declared, encoded)
+    encoded = bytes(values.encode(name, declared, slot.value))
+    return _Way(values.decode(name, declared, encoded), _DECLARED, encoded)
 
 
 # ---------------------------------------------------------------------------------------------------- loading
@@ -243,7 +260,8 @@ class StateCorrector(Corrector):
         classes_of: Callable[[str], list[set[str]]],
     ) -> None:
         super().__init__(attributes, outdated)
-        self._has_changed, self._classes_of = has_changed, classes_of
+        self._has_changed = has_changed
+        self._classes_of = classes_of
         self._renames: list[Rename] = []
         # The model and the name of each restored private attribute whose type has changed.
         self._retyped: list[tuple[Any, str]] = []
@@ -285,7 +303,7 @@ class StateCorrector(Corrector):
         held[name] = shared if kind == SHARED else msgspec.msgpack.decode(data[0], type=DATA_TYPES[data[1]])
         # Converting a shared object would copy it, so only its class is checked. Other data is always converted.
         cls = type(shared) if kind == SHARED else object
-        if is_retyped and not _admits(_hints_of(type(model)).get(name, Any), cls):
+        if is_retyped and not _accepts(_hints_of(type(model)).get(name, Any), cls):
             self._retyped.append((model, name))
 
     def _discard(self, place: Place, model: Any, shared: Any, encoded: Any) -> None:
@@ -315,12 +333,12 @@ class StateCorrector(Corrector):
 
 def _could_hold(declared: object, shared: Any, encoded: Any) -> bool:
     """Return whether a type fits a stored value, which is `shared`, or else `encoded`."""
-    if _admits(declared, object if shared is MISSING else type(shared)):
+    if _accepts(declared, object if shared is MISSING else type(shared)):
         return True
     try:
-        values.decode(
-            "value", declared, encoded if shared is MISSING else values.encode("value", Any, shared)
-        )
+        if shared is not MISSING:
+            encoded = values.encode("value", Any, shared)
+        values.decode("value", declared, encoded)
     except (ValueError, InterfaceError):  # a private attribute may have a type that cannot be decoded
         return False
     return True
@@ -330,8 +348,8 @@ def _is_private(place: Place) -> bool:
     return place[-2:-1] == [_PRIVATE]
 
 
-def _admits(declared: object, cls: type) -> bool:
-    """Return whether an annotation admits all instances of a class."""
+def _accepts(declared: object, cls: type) -> bool:
+    """Return whether an annotation accepts all instances of a class."""
     node = node_of(declared)
     return any(each.cls in cls.__mro__ for each in (node.members if isinstance(node, Union) else [node]))
 

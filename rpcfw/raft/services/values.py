@@ -18,7 +18,8 @@ from typing import Any
 import msgspec
 
 import rpcfw.middleware  # noqa: F401  # before its submodules, or threads can deadlock
-from rpcfw._core.codec import ArgumentsPlan, Encoded, Plan, plan_of_arguments
+from rpcfw._core.codec import ArgumentsPlan, Plan, plan_of_arguments
+from rpcfw._core.codec.common.functions import joined
 from rpcfw._core.codec.common.raw import ARRAY_32, LIST_HEADS, MAP_32, MAP_HEADS, head_bytes, items_of
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.tree import node_of
@@ -29,11 +30,6 @@ _PART_ITEMS = 2000
 MAPS, LISTS = (dict, Mapping, MutableMapping), (list, Sequence, MutableSequence)
 EMPTY_MAP = b"\x80"
 _MAP_OF_ONE = b"\x81"
-
-
-def joined(encoded: Encoded) -> bytes:
-    """Return an encoded value as one buffer."""
-    return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
 
 def canonical(plan: Plan, value: Any, encoded: bytes) -> bytes:

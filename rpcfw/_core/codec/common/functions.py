@@ -15,6 +15,11 @@ Encoded = bytes | list[Buffer]
 """One buffer, or a list of buffers to send in order, which avoids copying large payloads."""
 
 
+def joined(encoded: Encoded) -> bytes:
+    """Return an encoded value as one buffer."""
+    return encoded if isinstance(encoded, bytes) else b"".join(encoded)
+
+
 def same(value: T) -> T:
     """Return the value unchanged. Builders test for this function to leave out the steps that do nothing."""
     return value
