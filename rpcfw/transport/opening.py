@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Awaitable, Callable
 from typing import cast
 
@@ -21,7 +22,11 @@ async def open_link(endpoint: Endpoint, timeout_s: float, receiver: ReceiverFact
     try:
         async with connecting(endpoint, timeout_s):
             await dial(lambda: first)
-        assert first.link is not None
+            assert first.link is not None
+            # If nothing listens on a local port, the system can choose it as the source, and connect it to itself.
+            address = first.link.get_extra_info("sockname")
+            if address and address == first.link.get_extra_info("peername"):
+                raise ConnectionRefusedError(errno.ECONNREFUSED, "the socket connected to itself")
         # The link may have been closed in the meantime, and its socket may then be gone.
         if not first.link.is_closing():
             close_on_fork(first.link.get_extra_info("socket"), asyncio.get_running_loop())

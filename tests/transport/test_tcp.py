@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import errno
 import socket
+import types
 from collections.abc import Iterator
 from typing import Any
 
@@ -15,7 +16,7 @@ import pytest
 from examples.ports import free_port
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
-from rpcfw.transport import TcpTransport, acceptor, racing, without_overlap
+from rpcfw.transport import TcpTransport, acceptor, racing, tcp, without_overlap
 from tests.transport.recorder import Meet, Recorder, link_of
 
 pytestmark = pytest.mark.both_loops
@@ -275,3 +276,21 @@ async def test_an_invalid_host_name_is_reported() -> None:
         await TcpTransport().connect(impossible, Recorder)
     with pytest.raises(OSError, match=said):
         await TcpTransport().listen(impossible, Recorder)
+
+
+async def test_a_socket_that_connects_to_itself_counts_as_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = asyncio.get_running_loop()
+
+    class SameSource:
+        """An event loop whose system chooses the destination as the source."""
+
+        def create_connection(self, factory: Any, host: str, port: int) -> Any:
+            return loop.create_connection(factory, host, port, local_addr=(host, port))
+
+    monkeypatch.setattr(tcp, "asyncio", types.SimpleNamespace(get_running_loop=SameSource))
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        endpoint = Endpoint("tcp", *unused.getsockname())
+    with pytest.raises(RpcError, match="connection refused") as caught:
+        await TcpTransport().connect(endpoint, Recorder)
+    assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, False)
