@@ -22,7 +22,14 @@ from typing import Any
 from rpcfw._core.endpoint import without_password
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw.errors import Code, RpcError
-from rpcfw.registry.kubernetes.slices import EndpointSlice, KubernetesOptions, PodList, SelectedSlices, select
+from rpcfw.registry.kubernetes.slices import (
+    EndpointSlice,
+    KubernetesOptions,
+    PodList,
+    SelectedSlices,
+    ports_beside_rpc,
+    select,
+)
 from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import Problems, Tasks, seconds, split_options, store_backoff
@@ -104,6 +111,7 @@ class KubernetesRegistry:
         self._problems = Problems(lambda _: None)
         self._tasks = Tasks()
         self._slices: dict[str, SelectedSlices] = {}  # by Kubernetes Service
+        self._other_ports: dict[str, set[str]] = {}  # by Kubernetes Service
         self._pods: dict[str, PodList] = {}  # by rpcfw service
 
     @classmethod
@@ -189,11 +197,13 @@ class KubernetesRegistry:
 
     def _changed(self, name: str, slices: list[EndpointSlice]) -> None:
         problem = "" if slices else "no EndpointSlices; check that it exists and has a selector"
+        other_ports = self._other_ports.setdefault(name, set())
         try:
-            self._slices[name] = select(slices, self._options)
+            self._slices[name] = select(slices, self._options, other_ports)
         except LookupError as error:
             self._slices[name] = {}
             problem = str(error)
+        other_ports |= ports_beside_rpc(slices)
         self._problems.report(name, problem and f"the Service {self._namespace}/{name} has {problem}")
         self._publish(name)
 

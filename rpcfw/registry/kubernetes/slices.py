@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from types import MappingProxyType
 
 import msgspec
@@ -156,8 +156,22 @@ def _pods_of(slices: SelectedSlices, name: str) -> set[tuple[_Pod, int]]:
     return {(pod, port) for pod in part.endpoints or ()}
 
 
-def select(slices: list[EndpointSlice], options: KubernetesOptions) -> SelectedSlices:
+def ports_beside_rpc(slices: list[EndpointSlice]) -> set[str]:
+    """Return the names of the ports that pods have in addition to the one named `rpc`."""
+    names: set[str] = set()
+    for part in slices:
+        numbers = {port.name: port.port for port in part.ports or () if port.name}
+        if "rpc" in numbers:
+            names |= {name for name, number in numbers.items() if number != numbers["rpc"]}
+    return names
+
+
+def select(
+    slices: list[EndpointSlice], options: KubernetesOptions, others: Collection[str] = ()
+) -> SelectedSlices:
     """Return the slices that have the address family and the port to call.
+
+    `others` has the earlier results of `ports_beside_rpc`. Such a port is no default, even if it is the only one left.
 
     Raises:
         LookupError: If there are pods, but none has the selected address family and port.
@@ -168,7 +182,7 @@ def select(slices: list[EndpointSlice], options: KubernetesOptions) -> SelectedS
     used = _of_one_family(filled, options.family)
     # Slices without pods receive no calls, but still show which ports the Service has.
     empty = [part for part in slices if not part.endpoints]
-    ports = _ports_of(used + empty, options)[: len(used)]
+    ports = _ports_of(used + empty, options, others)[: len(used)]
     selected = {part.metadata.name: (part, port) for part, port in zip(used, ports, strict=True) if port}
     if not selected:
         names = {f"{port.name or port.port}/{port.protocol}" for part in filled for port in part.ports or ()}
@@ -197,7 +211,9 @@ def _priority(conditions: _Conditions) -> int | None:
     return 1 if conditions.terminating and conditions.serving is not False else None
 
 
-def _ports_of(slices: list[EndpointSlice], options: KubernetesOptions) -> list[int | None]:
+def _ports_of(
+    slices: list[EndpointSlice], options: KubernetesOptions, others: Collection[str]
+) -> list[int | None]:
     """Return each slice's port. A slice omits the Service's ports that its pods do not have."""
     wanted = str(options.port)
     protocol = "UDP" if options.scheme == "udp" else "TCP"
@@ -212,15 +228,16 @@ def _ports_of(slices: list[EndpointSlice], options: KubernetesOptions) -> list[i
         return [number if number in ports.values() else None for ports in tables]
     if wanted:
         return [ports.get(wanted) for ports in tables]
-    return _default_ports(tables)
+    return _default_ports(tables, others)
 
 
-def _default_ports(tables: list[dict[str, int | None]]) -> list[int | None]:
+def _default_ports(tables: list[dict[str, int | None]], others: Collection[str]) -> list[int | None]:
     """Return the Service's only port, or else the one named `rpc`, given each slice's port numbers by name."""
     names = {name for ports in tables for name in ports if name}
     numbers = {number for ports in tables for number in ports.values()}
     # Several names with one number are a single port that is being renamed.
-    if len(names) < 2 or len(numbers) == 1:
+    is_single = len(names) < 2 or len(numbers) == 1
+    if is_single and names.isdisjoint(others):
         return [next(iter(ports.values()), None) for ports in tables]
     # Kubernetes only allows a port without a name if it is the only one.
     return [ports.get("rpc", ports.get("")) for ports in tables]

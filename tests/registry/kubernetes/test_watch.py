@@ -354,3 +354,19 @@ async def test_unchanged_pods_keep_their_registrations(kube):
     kube.steps.put_nowait(event("MODIFIED", endpoint_slice("a", [pod("10.0.0.1"), pod("10.0.0.3")])))
     assert len(await kube.next()) == 3
     assert set(map(id, before)) < set(map(id, kube.last))
+
+
+@pytest.mark.parametrize(
+    ("left", "expected"),
+    [
+        (("metrics", 9090), []),
+        (("api", 7001), ["10.0.0.1:7001"]),
+        (("rpc", 7001), ["10.0.0.1:7001"]),
+    ],
+)
+async def test_a_port_that_was_beside_rpc_is_not_called_when_it_is_left_alone(kube, left, expected, caplog):
+    kube.slices = [endpoint_slice("a", [pod("10.0.0.1")], [("rpc", 7000), ("metrics", 9090)])]
+    assert await kube.watch() == ["10.0.0.1:7000"]
+    kube.steps.put_nowait(event("MODIFIED", endpoint_slice("a", [pod("10.0.0.1")], [left])))
+    assert await kube.next() == expected
+    assert ("no port named 'rpc'" in caplog.text) == (not expected)
