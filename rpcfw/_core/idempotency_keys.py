@@ -28,7 +28,10 @@ AGE: Final = ":age"
 CHOSEN: Final = ":chosen"
 """Present if the caller chose a binary key, which could be mistaken for a generated one."""
 KEY_ORIGIN: Final = "rpcfw-key-origin"
-"""Over gRPC, where all keys are text: "generated" or "chosen". Without it, the user agent decides."""
+"""Over gRPC, where all keys are text: "generated", "chosen", or "header" if the caller has set the header itself.
+
+Without it, the user agent decides.
+"""
 REDIRECTS: Final = ":redirects"
 """For replicated services: present if a follower should redirect the call instead of forwarding it."""
 REPLICATED: Final = "replicated"
@@ -86,17 +89,31 @@ def is_lost_call(error: RpcError) -> bool:
 
 
 def check_uncached_key(method: MethodSpec, packed: bytes) -> None:
-    """Log a warning if a call needs its idempotency key, and no cache will handle that key."""
-    if not (method.idempotent or is_replicated_method(method)) and unpack_metadata(packed).get(KEY):
-        _warn_once(method)
+    """Report a call that needs its idempotency key, although no cache will handle that key.
+
+    A key that was chosen in rpcfw's own client raises RpcError. Any other is only logged, because webhook senders and
+    SDKs add the header to every request.
+    """
+    if method.idempotent or is_replicated_method(method):
+        return
+    metadata = unpack_metadata(packed)
+    if not metadata.get(KEY):
+        return
+    if metadata.get(KEY_ORIGIN) == "chosen":
+        message = (
+            f"{_why_ignored(method)}, or send the key as other metadata and detect duplicates in the handler"
+        )
+        raise RpcError(Code.FAILED_PRECONDITION, message, executed=False)
+    _warn_once(method)
 
 
 @functools.lru_cache(maxsize=4096)
 def _warn_once(method: MethodSpec) -> None:
-    get_logger("rpcfw").warning(
-        "%s: idempotency keys cannot prevent duplicate calls: %s, or detect duplicates in the handler",
-        method.path,
-        "the server has no idempotency cache; pass `middleware=[IdempotencyCache()]` to the server"
-        if method.kind is CallKind.UNARY
-        else "streams do not support keys; use a unary method",
-    )
+    get_logger("rpcfw").warning("%s, or detect duplicates in the handler", _why_ignored(method))
+
+
+def _why_ignored(method: MethodSpec) -> str:
+    reason = "streams do not support keys; use a unary method"
+    if method.kind is CallKind.UNARY:
+        reason = "the server has no idempotency cache; pass `middleware=[IdempotencyCache()]` to the server"
+    return f"{method.path}: idempotency keys cannot prevent duplicate calls: {reason}"

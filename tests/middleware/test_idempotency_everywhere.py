@@ -267,8 +267,9 @@ async def test_a_rejected_retry_of_a_lost_call_is_an_unknown_outcome():
 async def test_without_a_cache_a_key_is_reported_once_unless_the_method_is_idempotent(caplog):
     async with serve(Bank()) as server, browser(server) as web, connect(server, "grpc") as grpc:
         web.headers["Idempotency-Key"] = "k"
+        bank = rpcfw.with_options(grpc, metadata={"idempotency-key": "k"})
         for run in (1, 2):
-            assert await keyed(grpc).place(None) == (await web.post("/Bank/count", json={})).json() == run
+            assert await bank.place(None) == (await web.post("/Bank/count", json={})).json() == run
             assert (await web.post("/Bank/note", json={"text": "a"})).is_success
         assert (await web.get("/openapi.json")).is_success
         assert (await web.get("/missing")).status_code == 404
@@ -426,8 +427,11 @@ async def test_a_key_header_on_a_stream_is_reported_once(caches, caplog):
             yield 1
 
     async with serve(Feed(), *[one_tenant_cache()] * caches) as server, connect(server, "grpc") as feed:
-        assert [item for _ in range(2) async for item in keyed(feed).watch()] == [1, 1]
-    assert caplog.text.count("streams do not support keys") == 1
+        with_header = rpcfw.with_options(feed, metadata={"idempotency-key": "k"})
+        assert [item for _ in range(2) async for item in with_header.watch()] == [1, 1]
+        assert caplog.text.count("streams do not support keys") == 1
+        with pytest.raises(rpcfw.RpcError, match="streams do not support keys"):
+            _ = [item async for item in keyed(feed).watch()]
 
 
 @pytest.mark.slow

@@ -38,8 +38,10 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
     has_bare_key = (
         isinstance(metadata.get(KEY), bytes) and CHOSEN not in metadata and "user-agent" not in metadata
     )
-    if not has_bare_key and (KEY in metadata or _HEADER_OF[KEY] in metadata):
+    if KEY in metadata and not has_bare_key:
         metadata[KEY_ORIGIN] = "generated" if has_generated_key(metadata) else "chosen"
+    elif _HEADER_OF[KEY] in metadata and not has_bare_key:
+        metadata[KEY_ORIGIN] = "header"
     for key, value in [(key, part) for key, whole in metadata.items() for part in _sent_parts(whole)]:
         name = _HEADER_OF.get(key, key)
         if name[0] == ":":
