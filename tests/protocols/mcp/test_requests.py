@@ -341,10 +341,17 @@ async def test_an_earlier_client_cancels_only_its_own_call():
     assert (jobs.closed, site.server.protocols[0]._catalog.running) == (1, {})
 
 
+def test_a_mounted_application_must_say_whether_it_also_serves_json():
+    with pytest.raises(ValueError, match=r"every method as JSON; pass http=Http\(expose=\[\]\)"):
+        rpcfw.http.asgi(Jobs(), protocols=[Mcp()])
+    rpcfw.http.asgi(Jobs(), protocols=[Mcp(), Http()])
+    rpcfw.http.asgi(Jobs(), protocols=[Mcp("127.0.0.1:0")])
+
+
 async def test_mounted_applications_can_share_their_options_but_not_a_wildcard_origin():
     app, mcp, jobs = fastapi.FastAPI(), Mcp(), [Jobs(), Jobs()]
     app.add_middleware(CORSMiddleware, allow_origins=["*"])
-    first, second = (rpcfw.http.asgi(each, protocols=[mcp]) for each in jobs)
+    first, second = (rpcfw.http.asgi(each, http=Http(), protocols=[mcp]) for each in jobs)
     app.mount("/first", first)
     _, body, headers = tool_call("metadata")
     async with (
