@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 
+from rpcfw._core.call import serving
 from rpcfw._core.failures.details import UNDECLARED
 from rpcfw._core.failures.public import DOWNSTREAM_VIEWS, public_view
 from rpcfw.errors import Code, Origin, RpcError, ServiceError, error_info
@@ -59,10 +60,16 @@ def reason_for(error: BaseException, step: str) -> AbortReason:
             return AbortReason(step, error.code.name, printable(public_message(error)))
         if isinstance(error, Aborted):
             return AbortReason(step, Code.ABORTED.name, printable(error.cause))
-        if isinstance(error, ServiceError):
+        if isinstance(error, ServiceError) and (step or _is_declared(error)):
             code = error_info(type(error)).code or Code.UNKNOWN
             return AbortReason(step, code.name, describe(error).removesuffix(":"))
     return AbortReason(step, Code.UNKNOWN.name, f"{type(error).__name__}; {SEE_LOG}")
+
+
+def _is_declared(error: ServiceError) -> bool:
+    """Return whether the current method, if there is one, would send an error's fields to its caller."""
+    call = serving()
+    return call is None or isinstance(error, call.method.raises)
 
 
 def _may_name_servers(error: RpcError) -> bool:

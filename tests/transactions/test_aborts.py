@@ -12,6 +12,7 @@ from rpcfw import transactions as tx
 from rpcfw._cli.commands.transactions import show
 from rpcfw._core.failures.public import with_advice
 from rpcfw.errors import Origin
+from rpcfw.testing.memory import in_memory
 from rpcfw.transactions._context import current_block
 from rpcfw.transactions.coordinator.machine import Expire
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
@@ -168,3 +169,24 @@ async def test_the_wording_of_an_error_does_not_make_it_public(file, tmp_path):
             async with app.saga() as id:
                 await app.stub.pay(ORDER)
         assert await reason_of(app, id) == ("Shop/pay", "UNKNOWN", "internal server error")
+
+
+class Blocked(rpcfw.ServiceError):
+    card: str
+
+
+@pytest.mark.parametrize(
+    ("raises", "message"), [([], f"Blocked{SEE_LOG}"), ([Blocked], "Blocked: card='4111'")]
+)
+async def test_a_reason_only_has_the_fields_of_a_declared_error(file, tmp_path, raises, message):
+    @rpcfw.service
+    class Checkout:
+        @rpcfw.method(raises=raises)
+        async def buy(self) -> None:
+            with contextlib.suppress(Blocked):
+                async with app.saga(id="order"):
+                    raise Blocked("4111")
+
+    async with App(file, tmp_path) as app, in_memory(Checkout()) as client:
+        await client.stub(Checkout).buy()
+        assert await reason_of(app, "order") == ("", "UNKNOWN", message)
