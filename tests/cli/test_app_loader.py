@@ -244,11 +244,35 @@ async def test_a_class_that_other_code_may_protect_is_only_served_by_name(
         "async def main():\n    print(await Mine().one(), client.stub(Mine))",
         "class Owner:\n    def keep(self):\n        self.kept.append(Mine())",
         "from rpcfw.auth import Login",
+        "mine = Mine()\nmine.limit = 1\ndef main():\n    rpcfw.serve(mine, listen='mem://mine')",
+        "async def main():\n    async with Mine() as mine, rpcfw.serve(mine):\n        print(await mine.one())",
     ],
 )
 async def test_a_class_that_no_other_code_receives_is_served(tmp_path: Path, ending: str) -> None:
     (tmp_path / "guarded.py").write_text(GUARDED + ending)
     assert await served("guarded.py") == ["Mine"]
+
+
+@pytest.mark.parametrize(
+    ("statement", "reason"),
+    [
+        ("mine = Mine(); protected(mine)", "mine to protected()"),
+        ("mine: Mine = Mine(); protected(services=[mine])", "mine to protected()"),
+        ("with Mine() as mine: protected(mine)", "mine to protected()"),
+        ("mine = Mine(); other = mine; protected(other)", "other to protected()"),
+        ("services = [Mine()]; protected(*services)", "services to protected()"),
+        ("app.service = Mine(); protected(app.service)", "app.service to protected()"),
+        ("protected(create())\ndef create():\n    mine = Mine()\n    return mine", "create() to protected()"),
+    ],
+)
+async def test_an_object_that_may_reach_other_code_is_only_served_by_name(
+    tmp_path: Path, statement: str, reason: str
+) -> None:
+    (tmp_path / "guarded.py").write_text(f"{GUARDED}def main():\n    {statement}")
+    with pytest.raises(CommandError) as caught:
+        load("guarded.py")
+    assert f"because line 12 passes {reason}. " in str(caught.value)
+    assert await served("guarded.py:Mine") == ["Mine"]
 
 
 async def test_a_module_without_source_is_only_served_by_name(tmp_path: Path) -> None:
