@@ -19,6 +19,7 @@ from rpcfw._core.interface.dependencies import (
 )
 from rpcfw._core.interface.guards import guarded
 from rpcfw._core.interface.markers import Guard, guard_unserved, is_remote
+from rpcfw._core.principal import replicating
 from rpcfw.errors import InterfaceError
 
 
@@ -39,7 +40,12 @@ class _CheckedGuard(Guard):
         return guarded(function, functools.partial(self._check, function))
 
     def _wrap_methods(self, cls: type) -> None:
-        guard_unserved(cls, self, self._check)
+        guard_unserved(cls, self, self._check_unserved)
+
+    def _check_unserved(self, function: Callable[..., Any], instance: object) -> None:
+        # A logged Raft command must have the same outcome whenever it is applied.
+        if replicating.get(None) is None:
+            self._check(function, instance)
 
     def _check(self, function: Callable[..., Any], instance: object = None, *_: Any) -> None:
         call = serving()

@@ -224,9 +224,8 @@ class ConfigSnapshot(Generic[T]):
         tables = {folded(key).partition(".")[0] for key in document}
         if not self._section or folded(self._section[0]) in {"rpcfw", *tables}:
             return
-        reason = (
-            f"ignored; move it into the table {dotted(self._section)}, or add that table, which can be empty"
-        )
+        section = ".".join(self._section)
+        reason = f"ignored; move it into the table {section}, or add that table, which can be empty"
         for key, value in document.items():
             if folded(key) in self._model.model_fields and not isinstance(value, dict | Variable):
                 self._section_typos.append(ConfigError(file, key, reason))
