@@ -27,6 +27,7 @@ from rpcfw._imports import import_module
 from rpcfw._server.executors import Executors, wait_for_abandoned
 from rpcfw._server.offload import run_in_thread, thread_items
 from rpcfw._server.servicers.context import CallDetails, ServicerContext, logger
+from rpcfw._server.servicers.reads import RequestReads
 from rpcfw._server.servicers.spans import ServerSpans
 from rpcfw.errors import Code, RpcError
 
@@ -96,9 +97,9 @@ class ServicerMethod:
 
     async def run(self, request: Any, send: Send = _refuse_write) -> Any:
         """Return the response, or pass each response of a stream to `send`."""
-        context = ServicerContext(
-            self._grpc, request if self._spec.kind.streams_in else _as_stream(request), send
-        )
+        kind = self._spec.kind
+        requests = request if kind.streams_in else _as_stream(request)
+        context = ServicerContext(self._grpc, RequestReads(requests, may_end_early=kind.streams_out), send)
         handling = (
             self._spans.trace(self._path, self._handle, context) if self._spans else self._handle(context)
         )

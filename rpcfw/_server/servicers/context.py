@@ -13,7 +13,7 @@ import itertools
 import math
 import threading
 import types
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, NoReturn, Self
 
 from google.rpc import status_pb2
@@ -30,6 +30,7 @@ from rpcfw._protocols.grpc.server.metadata import _pairs
 from rpcfw._protocols.grpc.status import error_with_details
 from rpcfw._protocols.http.errors import EXECUTED
 from rpcfw._protocols.http.headers import RESERVED_METADATA
+from rpcfw._server.servicers.reads import RequestReads
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
@@ -75,7 +76,7 @@ class AsyncRequests:
 
     async def aclose(self) -> None:
         # Leaving the block closes the stream.
-        async with aclosing(self._context._requests):
+        async with aclosing(self._context._reads.requests):
             pass
 
 
@@ -122,10 +123,8 @@ def _certificate_properties(certificate: Mapping[str, Any]) -> dict[str, list[st
 class ServicerContext:
     """The methods of both `grpc.ServicerContext` and `grpc.aio.ServicerContext`, for a call over any protocol."""
 
-    def __init__(
-        self, grpc: Any, requests: AsyncIterator[Any], send: Callable[[Any], Awaitable[None]]
-    ) -> None:
-        self._grpc, self._requests, self._send = grpc, requests, send
+    def __init__(self, grpc: Any, reads: RequestReads, send: Callable[[Any], Awaitable[None]]) -> None:
+        self._grpc, self._reads, self._send = grpc, reads, send
         self._call = current_call()
         self._loop = asyncio.get_running_loop()
         self._loop_thread_id = threading.get_ident()
@@ -216,7 +215,7 @@ class ServicerContext:
     async def _next_request(self, default: object) -> Any:
         """Return the next request, or `default` after the last one."""
         try:
-            return await anext(self._requests, default)
+            return await self._reads.next(default)
         except RpcError as error:
             # Servicers often catch this error and assume that the caller has left. The call must still fail.
             if self.is_active():
@@ -343,6 +342,8 @@ class ServicerContext:
         self._is_done = True
         self._is_cancelled = is_cancelled
         self._bridge.close()
+        if is_cancelled and self._task is not None:
+            self._reads.stop(self._task, _UNWIND_S)
         # Use the loop's default executor, because all threads of the server's pool may be waiting for a callback.
         if self._callbacks and self._is_blocking:
             self._loop.run_in_executor(None, self._variables.copy().run, self._run_callbacks)
