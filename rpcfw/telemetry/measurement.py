@@ -82,6 +82,13 @@ class Distribution:
         self.buckets = [own + added for own, added in zip(self.buckets, other.buckets, strict=True)]
         self.total += other.total
 
+    def since(self, earlier: Distribution) -> Distribution:
+        """Return the values that were recorded after an earlier state of this histogram."""
+        added = Distribution(self.bounds)
+        added.buckets = [own - old for own, old in zip(self.buckets, earlier.buckets, strict=True)]
+        added.total = self.total - earlier.total
+        return added
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Point:
