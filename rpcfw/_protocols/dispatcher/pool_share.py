@@ -1,4 +1,4 @@
-"""Limits how many one-way calls a pool takes at once, so that they do not delay ordinary calls."""
+"""Limits how many one-way calls a pool accepts at once, so that they do not delay ordinary calls."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ _QUICK_S = 0.001
 _QUICK_STREAK = 16
 """A method is quick while this many of its latest calls have each taken less than `_QUICK_S`."""
 _QUICK_CALLS = 32
-"""A pool takes at least this many quick calls, or its workers would mostly wait for the event loop."""
+"""A pool accepts at least this many quick calls, or its workers would mostly wait for the event loop."""
 
 
 class PoolShare:
@@ -32,7 +32,7 @@ class PoolShare:
         return self._quick_weight if self._streaks.get(path, 0) >= _QUICK_STREAK else _QUICK_CALLS
 
     def record(self, path: str, took_s: float) -> None:
-        """Note how long a call has kept its worker. This may run in any thread."""
+        """Record how long a call has occupied its worker. This may run in any thread."""
         self._streaks[path] = self._streaks.get(path, 0) + 1 if took_s < _QUICK_S else 0
 
     @property

@@ -68,9 +68,9 @@ class VersionCheck:
         """Add the header to a request, or raise RpcError if the server is known to lack one of its arguments."""
         method = call.method
         if self._unknown is None:
-            header = self._constant_header or self._header_with(
-                set_arguments(method, call.arguments, self._numbers)
-            )
+            header = self._constant_header
+            if header is None:
+                header = self._header_with(set_arguments(method, call.arguments, self._numbers))
             headers.append(header)
         elif name := next(set_arguments(method, call.arguments, self._unknown), ""):
             raise unknown_argument_error(method.path, name, peer)
@@ -125,10 +125,8 @@ def verdict_on(codec: ProtoMethod, header: str) -> Verdict:
 def _verdict(codec: ProtoMethod, header: str) -> Verdict:
     scope, path, numbering, members, arguments = header.split("/")
     # A server that does not know the header sees it as metadata, which it may forward with calls of other methods.
-    if path != digest(codec.path):
-        return Verdict()
-    has_interface = type(codec) is ProtoMethod  # standard methods, such as health checks, use a subclass
-    if not has_interface:
+    # Standard methods, such as health checks, use a subclass and have no interface to compare.
+    if path != digest(codec.path) or type(codec) is not ProtoMethod:
         return Verdict()
     spec = codec.spec
     if key := moved_member(spec.enum_members, _parse_members(members)):

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from google.protobuf.descriptor import EnumDescriptor
+from google.protobuf.descriptor import Descriptor, EnumDescriptor
 
 from rpcfw._core.interface.versions.outline import digest
 from rpcfw._core.text.method_names import snake_case
@@ -20,6 +20,7 @@ from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.method import ProtoMethod
 
 _STREAM_ITEM: Final = "$item"
+_Type = Descriptor | EnumDescriptor
 
 
 class _Entry(NamedTuple):
@@ -33,13 +34,13 @@ class _Entry(NamedTuple):
 
     name: str
     number: int
-    inner: Any = None
+    inner: _Type | None = None
     may_be_renamed: bool = True
 
 
 def numbering_of(codec: ProtoMethod) -> str:
     """Return the numbering of a method that has no lock file. The outermost types come first."""
-    indexes: dict[Any, int] = {}
+    indexes: dict[_Type, int] = {}
     types = [_roots(codec)]
     for entries in types:  # the list grows during the loop
         for entry in entries:
@@ -47,10 +48,10 @@ def numbering_of(codec: ProtoMethod) -> str:
                 indexes[entry.inner] = len(types)
                 types.append(_entries(codec, entry.inner))
 
-    def spell(entry: _Entry) -> str:
+    def format_entry(entry: _Entry) -> str:
         return digest(entry.name) if entry.inner is None else f"{digest(entry.name)}:{indexes[entry.inner]}"
 
-    return ";".join(",".join(map(spell, entries)) for entries in types)
+    return ";".join(",".join(map(format_entry, entries)) for entries in types)
 
 
 def moved_entry(codec: ProtoMethod, numbering: str, *, is_locked: bool) -> str:
@@ -62,7 +63,7 @@ def moved_entry(codec: ProtoMethod, numbering: str, *, is_locked: bool) -> str:
     entries_of = functools.cache(lambda own: {digest(each.name): each for each in _entries(codec, own)})
     roots = {digest(each.name): each.inner for each in _roots(codec)}
     pending = [(index, roots.get(key)) for key, index in types[0]]
-    seen: set[tuple[int, Any]] = set()
+    seen: set[tuple[int, _Type]] = set()
     for index, own in pending:  # the pairs of inner types are appended
         # A long numbering is cut off, so the client may not have listed the type.
         if own is None or not 0 < index < len(types) or (index, own) in seen:
@@ -96,7 +97,7 @@ def _roots(codec: ProtoMethod) -> list[_Entry]:
     return [_Entry(name, 0, _if_own(codec, message)) for name, message in messages.items()]
 
 
-def _entries(codec: ProtoMethod, owner: Any) -> list[_Entry]:
+def _entries(codec: ProtoMethod, owner: _Type) -> list[_Entry]:
     """Return the entries of a message or an enum, without those that rpcfw adds."""
     if isinstance(owner, EnumDescriptor):
         prefix = f"{snake_case(owner.name).upper()}_"
@@ -113,7 +114,7 @@ def _entries(codec: ProtoMethod, owner: Any) -> list[_Entry]:
     return entries
 
 
-def _if_own(codec: ProtoMethod, inner: Any) -> Any:
+def _if_own(codec: ProtoMethod, inner: _Type | None) -> _Type | None:
     """Return the descriptor of a type if it is in the file of the method's service, and None otherwise."""
     is_own = inner is not None and inner.file is codec.descriptor.containing_service.file
     return inner if is_own else None
