@@ -6,6 +6,7 @@ python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmar
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -44,7 +45,7 @@ STARTED_SERVERS = (
 
 
 def headline(results: Results, distant: distance.Run) -> Table:
-    """Return the README's table."""
+    """Return the README's table. Its rows link to the tables that name the machine and the method."""
 
     def row(call: str, peer: str, ours: list[float], theirs: list[float]) -> list[str]:
         return [call, f"{rate(median(ours))} calls/s", peer, *comparison(ours, theirs)]
@@ -65,10 +66,7 @@ def headline(results: Results, distant: distance.Run) -> Table:
     native_ms = median(measured.rounds["native"])
     rows.append([distant_call, f"{number(native_ms)} ms", "grpc.aio", times(measured.ratio("native")), ""])
 
-    rounds = [len(series.rates(RPCFW)) for series in _production_series(results)]
-    loopback = _measured_on(results, min([len(_rates(ours)), *rounds]))
-    note = f"- Production and small calls: {loopback}\n- Distant call: {distant.caption}"
-    return Table("headline", ["Call", "rpcfw", "Compared with", "rpcfw is faster by", "Range"], rows, note)
+    return Table("headline", ["Call", "rpcfw", "Compared with", "rpcfw is faster by", "Range"], rows)
 
 
 def production(results: Results, series: Series) -> Table:
@@ -249,11 +247,6 @@ def with_headline(readme: str, results: Results, distant: distance.Run) -> str:
     return with_section(readme, "headline", body(headline(results, distant)))
 
 
-def with_distance(page: str, distant: distance.Run) -> str:
-    """Return the manual's page with the summary of distance between its markers."""
-    return with_section(page, "distance: table", body(distant.summary()))
-
-
 def body(table: Table) -> str:
     """Return a table as Markdown, without its heading."""
     return table.markdown().partition("\n\n")[2]
@@ -272,13 +265,15 @@ def with_section(page: str, name: str, text: str) -> str:
 
 
 def all_figures(results: Results, distant: distance.Run) -> str:
-    """Return a Markdown page with every table of a run, followed by the table of distance."""
-    tables = whole(results, markdown=True, judged=False).partition("\n\n")[2].strip()
+    """Return a Markdown page with the tables of a run and of distance, except the manual's production call."""
+    other_series = [series for series in results.series if series.table != PRODUCTION]
+    shown = dataclasses.replace(results, series=other_series)
+    tables = whole(shown, markdown=True, judged=False).partition("\n\n")[2].strip()
     return (
         "# Benchmark results\n\n"
         "This file is generated from `latest.json` and `distance.json`. The\n"
-        "[manual](../../docs/internals/benchmarks.md) describes the method, and [benchmarks/README.md](../README.md)\n"
-        "has the details of each comparison.\n\n"
+        "[manual](../../docs/internals/benchmarks.md) has the method and the production call, and\n"
+        "[benchmarks/README.md](../README.md) has the details of each comparison.\n\n"
         f"{heading(results)}\n\n{tables}\n\n{distant.table().markdown()}\n"
     )
 
@@ -287,8 +282,7 @@ def write(file: Path, page: Path) -> None:
     """Write the tables of a results file and of distance into a page, the project's README and the full report."""
     results = load(file)
     distant = distance.load(DISTANCE)
-    text = filled(page.read_text(encoding="utf-8"), results)
-    page.write_text(with_distance(text, distant), encoding="utf-8")
+    page.write_text(filled(page.read_text(encoding="utf-8"), results), encoding="utf-8")
     write_script_tables(results, page)
     README.write_text(with_headline(README.read_text(encoding="utf-8"), results, distant), encoding="utf-8")
     file.with_name("README.md").write_text(all_figures(results, distant), encoding="utf-8")

@@ -75,7 +75,7 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
 
 
 def _publish(run: Run) -> None:
-    """Save a run, and write its tables into the manual, the project's README and the full report."""
+    """Save a run, and write its tables into the project's README and the full report."""
     page.DISTANCE.write_text(f"{run.to_json()}\n", encoding="utf-8")
     page.write(page.RESULTS, page.MANUAL)
     print(f"Wrote {page.DISTANCE} and its tables", file=sys.stderr)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import median
 
@@ -25,10 +25,6 @@ _HEADER = (
     "gRPC is faster by",
 )
 _SMALL_CALL = "small call (ms)"
-_BASIC_LABELS = (_SMALL_CALL, "15 MB reply (ms)", "1 download (MB/s)", "call beside 1 download (ms)")
-_DISTANT_MS = 20
-_SLOWER = 0.95
-"""The highest ratio that counts as a loss."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,16 +45,6 @@ class Row:
     def is_rate(self) -> bool:
         """Whether the figures are rates, and not times."""
         return self.label.endswith("(MB/s)")
-
-    @property
-    def is_basic(self) -> bool:
-        """Whether this is one of the basic measurements on a distant link."""
-        return self.label in _BASIC_LABELS and self.rtt_ms >= _DISTANT_MS
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether either of rpcfw's protocols is slower than grpcio."""
-        return min(self.ratio("native"), self.ratio("gRPC")) <= _SLOWER
 
     def ratio(self, subject: str) -> float:
         """Return how many times as fast as grpcio a subject is, from the medians of their rounds."""
@@ -119,14 +105,7 @@ class Run:
 
     def table(self) -> Table:
         """Return the table with every row."""
-        return self._table(self.rows)
-
-    def summary(self) -> Table:
-        """Return the manual's table: the basic measurements on distant links, and every row that rpcfw loses."""
-        return self._table(row for row in self.rows if row.is_basic or row.is_lost)
-
-    def _table(self, rows: Iterable[Row]) -> Table:
-        cells = [row.cells() for row in rows]
+        cells = [row.cells() for row in self.rows]
         return Table(f"A link of {self.mbit:g} Mbit/s", _HEADER, cells, f"{_MEANING}\n\n{self.caption}")
 
 

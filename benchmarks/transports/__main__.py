@@ -157,9 +157,8 @@ def _report(by_name: Mapping[str, Row], chosen: argparse.Namespace) -> None:
             _write(chosen.json, _to_json(by_name))
     _write(PICTURE, picture.draw(rows))
     if chosen.publish:
-        caption = report.caption(rows)
-        _publish(MANUAL, body(report.table(rows)), report.level_rates(rows), caption)
-        _publish(README, body(report.short_table(rows)), caption)
+        _publish(MANUAL, body(report.table(rows)), report.level_rates(rows), report.caption(rows))
+        _publish(README, body(report.short_table(rows)))
 
 
 def _publish(page: Path, *paragraphs: str) -> None:

@@ -36,23 +36,6 @@ def test_an_unknown_workload_is_rejected_with_the_labels(capsys):
     assert "8 uploads (MB/s)" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("rtt_ms", "label", "native", "grpc", "is_shown"),
-    [
-        (20, "small call (ms)", 50, 50, True),
-        (1, "small call (ms)", 50, 50, False),
-        (100, "15 MB request (ms)", 104, 104, False),
-        (100, "15 MB request (ms)", 50, 106, True),
-        (1, "8 uploads (MB/s)", 90, 100, True),
-        (1, "8 uploads (MB/s)", 110, 110, False),
-    ],
-)
-def test_the_summary_has_the_basic_rows_and_those_that_rpcfw_loses(rtt_ms, label, native, grpc, is_shown):
-    run = distant(Row(rtt_ms, label, {"native": [native], "gRPC": [grpc], "grpcio": [100]}))
-    assert bool(run.summary().rows) is is_shown
-    assert len(run.table().rows) == 1
-
-
 def test_publishing_saves_the_run_and_writes_its_tables(monkeypatch, tmp_path):
     def measure(rtt_ms, *_):
         return [Row(rtt_ms, "small call (ms)", {"native": [7] * 3, "gRPC": [8] * 3, "grpcio": [14] * 3})]
@@ -66,7 +49,7 @@ def test_publishing_saves_the_run_and_writes_its_tables(monkeypatch, tmp_path):
     assert main(["--publish", "--rounds", "3"]) == 0
     assert load(page.DISTANCE).rows == [*measure(1), *measure(20), *measure(100)]
     assert "| 7.00 ms | grpc.aio | 2.0x |" in page.README.read_text("utf-8")
-    assert page.MANUAL.read_text("utf-8").count("| small call (ms) |") == 2
+    assert "| small call (ms) |" not in page.MANUAL.read_text("utf-8")
     assert (tmp_path / "README.md").read_text("utf-8").count("| small call (ms) |") == 3
 
 

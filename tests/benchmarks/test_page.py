@@ -139,7 +139,14 @@ def test_the_headline_has_one_rate_in_a_row_and_a_distant_call_even_if_it_is_slo
     found = headline(complete_run(), distant())
     assert found.rows[-2][1:] == ["10 calls/s", "grpc.aio", "1.0x", ""]
     assert found.rows[-1][1:] == ["1,250 ms", "grpc.aio", "0.80x", ""]
-    assert found.note.endswith("grpcio 1 and CPython 3.11, on 2 cores of abacus.")
+
+
+def test_the_production_call_is_only_in_the_manual():
+    results = made_up({})
+    results.series.append(series(PRODUCTION, "", {RPCFW: [10], "grpc.aio": [100]}))
+    page = "<!-- summary -->\n<!-- end of summary --><!-- production -->\n<!-- end of production -->"
+    assert "| grpc.aio | 100 µs |" in filled(page, results)
+    assert "| 100 µs |" not in all_figures(results, distant())
 
 
 def test_the_headline_requires_the_distant_small_call():
@@ -155,7 +162,8 @@ def test_a_page_has_ratios_with_two_digits_and_explains_medians_once(page):
     text = (ROOT / page).read_text(encoding="utf-8")
     ratios = re.findall(r"\b(\d[\d.,]*)x\b", text)
     assert [ratio for ratio in ratios if times(float(ratio.replace(",", ""))) != f"{ratio}x"] == []
-    assert " ".join(text.split()).count("medians of the rounds") == 1
+    has_method = page != "README.md"
+    assert " ".join(text.split()).count("medians of the rounds") == int(has_method)
     assert re.findall(r"(?<![\d.,])([\d.,]+x) to \1", text) == []
 
 

@@ -106,7 +106,6 @@ def test_the_readme_shows_the_figures_of_the_manual():
     shown = ("Transport", "Calls per second", "Latency", "Latency range")
     assert short == {name: complete[name] for name in shown}
     assert short["Transport"] == [subject.name for subject in SUBJECTS.values()]
-    assert section(page.README)[-3] == section(page.MANUAL)[-3]
 
 
 def row(title, *counts):
