@@ -106,6 +106,29 @@ async def test_sentry_reports_each_error_once_with_the_context_of_its_call(proto
         assert [crumb["message"] for crumb in event["breadcrumbs"]["values"]] == [event["user"]["id"]]
 
 
+async def test_sentry_events_have_no_local_variables():
+    events = []
+
+    class MemoryTransport(sentry_sdk.Transport):
+        def capture_envelope(self, envelope):
+            events.append(envelope.get_event())
+
+    try:
+        recipe("sentry.md").init_sentry(
+            transport=MemoryTransport(),
+            release="1",
+            default_integrations=False,
+            auto_enabling_integrations=False,
+        )
+        await make_calls("native", lambda user: None)
+    finally:
+        sentry_sdk.get_client().close()
+        sentry_sdk.get_global_scope().set_client(None)
+    frames = [frame for event in events for frame in event["exception"]["values"][0]["stacktrace"]["frames"]]
+    assert frames
+    assert not any(frame.get("vars") for frame in frames)
+
+
 @pytest.mark.parametrize("protocol", ["native", *CALLERS])
 async def test_structlog_lines_have_the_context_of_their_call(protocol, capsys, monkeypatch):
     # hynek/structlog#405, taskiq-python/taskiq#482, fastapi/fastapi#4696
