@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from typing import Any, TypeVar
 
-from rpcfw._client.thread_calls import ThreadCall
+from rpcfw._client.thread_calls import ThreadCall, start_in_loop
 from rpcfw._core.runtime.greenlets import isolate_greenlet
 from rpcfw._core.runtime.thread_loops import LoopFactory, new_client_loop, new_loop
 from rpcfw.errors import Code, Origin, RpcError
@@ -68,7 +68,7 @@ class LoopThread:
             if loop.get_task_factory() is None:
                 # An eager call could overtake a stream or a coroutine from `start`, or its cancellation.
                 return ThreadCall(make(), loop, on_end, is_eager=not self._must_keep_order)
-            future = asyncio.run_coroutine_threadsafe(make(), loop)  # the factory must create the task
+            future = start_in_loop(make(), loop)  # the factory must create the task
             if on_end is not None:
                 future.add_done_callback(on_end)
             return future
@@ -79,7 +79,7 @@ class LoopThread:
         with self._lock:  # prevents a race with `close`
             loop = self._running_loop()
             self._must_keep_order = True
-            return asyncio.run_coroutine_threadsafe(make(), loop)
+            return start_in_loop(make(), loop)
 
     def result(self, future: Future[T]) -> T:
         """Wait for a future from `start`, unless the thread that would finish it no longer runs."""
@@ -187,7 +187,7 @@ class LoopThread:
             self._loop = self._thread = None
         if loop is not None and thread is not None:
             if last_work is not None:
-                asyncio.run_coroutine_threadsafe(last_work(), loop).result()
+                start_in_loop(last_work(), loop).result()
             loop.call_soon_threadsafe(loop.stop)
             thread.join()
 

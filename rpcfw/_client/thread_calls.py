@@ -1,12 +1,17 @@
-"""`ThreadCall` runs a coroutine on an event loop, for another thread that waits for its result."""
+"""Runs a coroutine on an event loop, for another thread that waits for its result.
+
+Nothing that the waiting thread holds may keep the finished task alive. Freeing a task runs a weak reference's callback
+in asyncio. If a signal handler raised an exception there, such as KeyboardInterrupt, Python would ignore it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import threading
-from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Generic, TypeVar
 
 from rpcfw._protocols.dispatcher.tasks import task_starter
 
@@ -31,7 +36,7 @@ class ThreadCall(Generic[T]):
             earlier.
     """
 
-    _task: asyncio.Task[None]
+    _task: asyncio.Task[None] | None = None  # only set while it runs
     _result: T
 
     def __init__(
@@ -76,12 +81,15 @@ class ThreadCall(Generic[T]):
     ) -> None:
         # A task from `task_starter` enters `_run` even if it is cancelled at once, so the caller never waits forever.
         start_task = task_starter(self._loop, late=not is_eager)
-        self._task = start_task(self._run(coroutine), loop=self._loop)
+        task = start_task(self._run(coroutine), loop=self._loop)
+        if not self._has_ended:  # an eager task may have finished already
+            self._task = task
         if on_end is not None:
-            self._task.add_done_callback(on_end)
+            task.add_done_callback(on_end)
 
     def _cancel_task(self) -> None:
-        self._task.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
     async def _run(self, coroutine: Awaitable[T]) -> None:
         try:
@@ -92,6 +100,55 @@ class ThreadCall(Generic[T]):
         except BaseException as error:
             self._error = error
         finally:
+            self._task = None
             self._has_ended = True
             self._running.release()
-            del self  # break the cycle: this object -> cancelled task -> traceback -> this frame
+            del self  # break the cycle: this object -> error -> traceback -> this frame
+
+
+def start_in_loop(
+    coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop
+) -> concurrent.futures.Future[T]:
+    """Do the work of `asyncio.run_coroutine_threadsafe`, but return a future that lets go of its finished task."""
+    future = concurrent.futures.Future[T]()
+    loop.call_soon_threadsafe(_FutureTask(loop).start, coroutine, future)
+    return future
+
+
+class _FutureTask:
+    """Passes a task's outcome to a future of another thread, and that future's cancellation to the task."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._task: asyncio.Task[Any] | None = None
+
+    def start(self, coroutine: Coroutine[Any, Any, T], future: concurrent.futures.Future[T]) -> None:
+        try:
+            self._task = self._loop.create_task(coroutine)
+        except Exception as error:  # from a task factory
+            if future.set_running_or_notify_cancel():
+                future.set_exception(error)
+            return
+        self._task.add_done_callback(lambda task: self._end(task, future))
+        future.add_done_callback(self._on_future_done)
+
+    def _end(self, task: asyncio.Task[T], future: concurrent.futures.Future[T]) -> None:
+        self._task = None
+        if task.cancelled():
+            future.cancel()
+        if not future.set_running_or_notify_cancel():
+            return
+        if (error := task.exception()) is None:
+            future.set_result(task.result())
+        else:
+            future.set_exception(error)
+
+    def _on_future_done(self, future: concurrent.futures.Future[Any]) -> None:
+        """Cancel the task if the future was cancelled. This runs in any thread, so it must not hold the task."""
+        if future.cancelled():
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._cancel_task)
+
+    def _cancel_task(self) -> None:
+        if self._task is not None:
+            self._task.cancel()

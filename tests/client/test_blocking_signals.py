@@ -1,0 +1,80 @@
+"""An exception from a signal handler, such as Ctrl-C or a time limit, must reach the caller of a blocking stub.
+
+Python ignores an exception in a weak reference's callback, and asyncio has such a callback for every task. The caller's
+thread must therefore never free a task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+import weakref
+
+import pytest
+
+from rpcfw._client.loop_thread import LoopThread
+
+
+def plain_loop():
+    return asyncio.new_event_loop()
+
+
+def loop_with_task_factory():
+    loop = asyncio.new_event_loop()
+    loop.set_task_factory(lambda loop, coroutine, **options: asyncio.Task(coroutine, loop=loop, **options))
+    return loop
+
+
+@pytest.mark.parametrize("outcome", ["at once", "result", "error", "cancelled"])
+@pytest.mark.parametrize("begin", [LoopThread.schedule, LoopThread.start], ids=["call", "future"])
+@pytest.mark.parametrize("loop_factory", [plain_loop, loop_with_task_factory])
+def test_the_task_of_a_call_is_freed_on_the_event_loop(loop_factory, begin, outcome):
+    freed_by, has_started = [], threading.Event()
+
+    async def work():
+        weakref.finalize(asyncio.current_task(), lambda: freed_by.append(threading.current_thread().name))
+        has_started.set()
+        if outcome == "cancelled":
+            await asyncio.Event().wait()
+        if outcome != "at once":
+            await asyncio.sleep(0)
+        if outcome == "error":
+            raise LookupError
+
+    loop_thread = LoopThread(loop_factory)
+    try:
+        call = begin(loop_thread, work)
+        has_started.wait()
+        if outcome == "cancelled":
+            call.cancel()
+        errors = {"error": LookupError, "cancelled": concurrent.futures.CancelledError}
+        if outcome in errors:
+            with pytest.raises(errors[outcome]):
+                loop_thread.wait(call)
+        else:
+            loop_thread.wait(call)
+        for _ in range(3):  # the loop finishes with the task while the caller still has the call
+            loop_thread.run(lambda: asyncio.sleep(0))
+        assert freed_by == ["rpcfw-client"]
+    finally:
+        loop_thread.close()
+
+
+@pytest.mark.parametrize("begin", [LoopThread.schedule, LoopThread.start], ids=["call", "future"])
+def test_a_cancellation_that_arrives_after_the_end_has_no_effect(begin):
+    may_end, has_started, errors = threading.Event(), threading.Event(), []
+
+    async def work():
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        has_started.set()
+        may_end.wait()  # blocks the loop, so that the cancellation is queued behind the end
+
+    loop_thread = LoopThread(plain_loop)
+    call = begin(loop_thread, work)
+    has_started.wait()
+    assert call.cancel()
+    may_end.set()
+    loop_thread.run(lambda: asyncio.sleep(0))
+    loop_thread.close()
+    assert errors == []
