@@ -150,19 +150,23 @@ class Feed:
                 return
 
 
-def with_feed(
-    method: MethodSpec, arguments: tuple[Any, ...], *, in_thread: bool = False
-) -> tuple[tuple[Any, ...], Feed | None]:
-    """Convert a synchronous stream argument to an async iterator.
+def feed_of(method: MethodSpec, arguments: tuple[Any, ...], *, in_thread: bool = False) -> Feed | None:
+    """Return the `Feed` for a call's synchronous stream argument, or None if it has no such argument."""
+    for parameter, value in zip(method.parameters, arguments, strict=True):
+        if parameter.is_stream and not hasattr(value, "__aiter__"):
+            return Feed(value, in_thread=in_thread)
+    return None
 
-    Returns the new arguments and the `Feed` that supplies the items. The `Feed` is None if no argument had to be
-    converted.
+
+def with_feed(method: MethodSpec, arguments: tuple[Any, ...], feed: Feed | None) -> tuple[Any, ...]:
+    """Return the arguments with the items of `feed` as their stream.
+
+    Call this on the event loop. Like a task, an async generator must not be freed by the caller: see `thread_calls`.
     """
-    for index, parameter in enumerate(method.parameters):
-        if parameter.is_stream and not hasattr(arguments[index], "__aiter__"):
-            feed = Feed(arguments[index], in_thread=in_thread)
-            return (*arguments[:index], feed.items(), *arguments[index + 1 :]), feed
-    return arguments, None
+    if feed is None:
+        return arguments
+    pairs = zip(method.parameters, arguments, strict=True)
+    return tuple(feed.items() if parameter.is_stream else value for parameter, value in pairs)
 
 
 def _answer(

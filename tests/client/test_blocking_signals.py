@@ -1,7 +1,7 @@
 """An exception from a signal handler, such as Ctrl-C or a time limit, must reach the caller of a blocking stub.
 
-Python ignores an exception in a weak reference's callback, and asyncio has such a callback for every task. The caller's
-thread must therefore never free a task.
+Python ignores an exception in a weak reference's callback, and asyncio has such a callback for every task and async
+generator. The caller's thread must therefore never free one.
 """
 
 from __future__ import annotations
@@ -10,9 +10,11 @@ import asyncio
 import concurrent.futures
 import threading
 import weakref
+from collections.abc import AsyncIterator
 
 import pytest
 
+import rpcfw.blocking
 from rpcfw._client.loop_thread import LoopThread
 
 
@@ -78,3 +80,28 @@ def test_a_cancellation_that_arrives_after_the_end_has_no_effect(begin):
     loop_thread.run(lambda: asyncio.sleep(0))
     loop_thread.close()
     assert errors == []
+
+
+@rpcfw.service("tests.Numbers")
+class Numbers:
+    async def total(self, numbers: AsyncIterator[int]) -> int: ...
+
+    def double(self, numbers: AsyncIterator[int]) -> AsyncIterator[int]: ...
+
+
+@pytest.mark.parametrize("method", ["total", "double"])
+def test_the_generator_of_an_upload_is_freed_on_the_event_loop(method):
+    freed_by = []
+
+    async def no_items():
+        return
+        yield
+
+    async def answer(call):
+        weakref.finalize(call.arguments[0], lambda: freed_by.append(threading.current_thread().name))
+        assert [number async for number in call.arguments[0]] == [1, 2]
+        return no_items() if method == "double" else ()
+
+    with rpcfw.blocking.connect("mem://unused", middleware=[lambda _: answer]) as client:
+        assert list(getattr(client.stub(Numbers), method)([1, 2])) == []
+    assert freed_by == ["rpcfw-client"]
