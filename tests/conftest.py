@@ -72,6 +72,7 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} -p no:schemathesis"
     # Many containers set this variable. Processes that share a pipe would then mix their lines.
     os.environ.pop("PYTHONUNBUFFERED", None)
+    os.environ.pop("RPCFW_DEBUG", None)  # many tests depend on timeouts
     if not WINDOWS and len(os.path.realpath(tempfile.gettempdirb())) > MAX_TEMP_ROOT_BYTES:
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
     # The stack dump of a hung run must bypass output capturing.

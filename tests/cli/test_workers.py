@@ -112,9 +112,14 @@ class StubWorker:
     def forget(self) -> None: ...
 
 
+@pytest.mark.parametrize("is_debugging", [False, True])
 async def test_a_supervisor_says_when_a_worker_hangs_and_is_not_ready_meanwhile(
-    virtual_clock: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    is_debugging: bool,
+    virtual_clock: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
+    monkeypatch.setenv("RPCFW_DEBUG", str(is_debugging))
     lines: asyncio.Queue[bytes] = asyncio.Queue()
     worker: Any = StubWorker(1, serves=True)
     lines.put_nowait(worker.words.pop())
@@ -127,19 +132,30 @@ async def test_a_supervisor_says_when_a_worker_hangs_and_is_not_ready_meanwhile(
     supervisor = Supervisor(RunOptions("shop.py"), contextlib.ExitStack())
     running = asyncio.create_task(supervisor.run(types.SimpleNamespace(take_over=lambda: None)))
     probes = Probes(supervisor._group)
-    for silent_s, hangs in (9.5, False), (9.5, False), (10.5, True):
+    for silent_s, hangs in (9.5, False), (9.5, False), (10.5, not is_debugging):
         await asyncio.sleep(silent_s)
         assert ("has hung for 10 s" in capsys.readouterr().err) is hangs
         assert (Check("service Shop", "") not in probes.ready()) is hangs
         lines.put_nowait(b"")
     await asyncio.sleep(0.5)
-    assert "is responding again" in capsys.readouterr().err
+    assert ("is responding again" in capsys.readouterr().err) is not is_debugging
     assert Check("service Shop", "") in probes.ready()
     running.cancel()
     await asyncio.wait([running])
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("workers", ["1", "2"])
+def test_debug_mode_ignores_the_worker_timeout(
+    rpcfw: Rpcfw, monkeypatch: pytest.MonkeyPatch, workers: str
+) -> None:
+    started: list[RunOptions] = []
+    monkeypatch.setattr("rpcfw._cli.serve.run.run", started.append)
+    monkeypatch.setattr("rpcfw._cli.serve.supervisor.run_workers", started.append)
+    rpcfw("run", "shop.py", "--workers", workers, "--worker-timeout", "5", RPCFW_DEBUG="1")
+    assert [options.worker_timeout_s for options in started] == [None]
+
+
 def test_worker_timeout_replaces_a_worker_that_hangs(start: Start) -> None:
     running = start("run", "shop.py", *FREE_PORT, "--worker-timeout", "0.5")
     endpoint, pid = running.serving()

@@ -14,7 +14,8 @@ from typer.testing import CliRunner
 
 import rpcfw
 from rpcfw._cli.main import app
-from rpcfw.config import Config, ConfigError
+from rpcfw._client.client import DEFAULT_TIMEOUT_S
+from rpcfw.config import Config, ConfigError, Options
 
 
 class Database(BaseModel):
@@ -90,6 +91,14 @@ async def test_precedence_is_by_kind_and_then_by_order(write, monkeypatch):
         ("db.port", 1, "a.toml"),
         ("db.login", "***", "default"),
     ]
+
+
+def test_the_variable_of_debug_mode_is_not_a_setting(write, monkeypatch):
+    monkeypatch.setenv("RPCFW_DEBUG", "1")
+    write(".env", "RPCFW_DEBUG=1\n")
+    options = Config(Options, ".env", section="rpcfw").current
+    assert options == Options()
+    assert options.client.timeout_s is DEFAULT_TIMEOUT_S  # so that debug mode recognizes the default
 
 
 def test_dotenv_and_secret_files_follow_the_names_of_variables(write):

@@ -139,6 +139,7 @@ def run(  # noqa: PLR0913  # one parameter per option
         from rpcfw._cli.run_options import resolve
         from rpcfw._cli.serve.run import RunOptions
         from rpcfw._cli.serve.run import run as run_here
+        from rpcfw._core.runtime.debug_mode import is_debugging
 
         replication = None
         if data is not None:
@@ -170,6 +171,8 @@ def run(  # noqa: PLR0913  # one parameter per option
             )
         if worker_timeout is not None and reload:
             raise CommandError("--worker-timeout cannot be combined with --reload", Exit.USAGE)
+        if is_debugging():  # a worker may wait at a breakpoint
+            chosen.worker_timeout_s = worker_timeout = None
         if workers == 1 and not reload and worker_timeout is None:
             run_here(chosen)
         else:

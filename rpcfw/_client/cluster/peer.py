@@ -118,6 +118,7 @@ class Peer:
         self._is_stalled = False  # unlike `_silence.stalled`, this includes the last chance
         self._last_chance: PeerTimer | None = None
         self._rng = shared.rng
+        self._is_debugging = shared.is_debugging
         self._first_backoff_s = shared.options.first_backoff_s
         self._server_started_at = -math.inf
         self._resumed_at = -math.inf  # when this process resumed after a pause
@@ -254,7 +255,7 @@ class Peer:
         needs_ping = self._silence.check(now, heard_at, late_s, has_calls=has_calls)
         if needs_ping and self._silence.may_ping(now, self._min_ping_interval_s()):
             self._ping(connections, now)
-        return self._silence.stalled
+        return self._silence.stalled and not self._is_debugging
 
     def _end_last_chance(self) -> None:
         is_stalled = self._probe(asyncio.get_running_loop().time(), 0.0)
@@ -379,11 +380,22 @@ class Peer:
                     # The two tests agree for the built-in detectors, but a custom one may only meet one of them.
                     if detector.suspicion(silent_until) >= 1.0 or detector.deadline() <= silent_until:
                         self.was_silent = True
-                        session.abort(f"no heartbeat for {loop.time() - heard_at:.1f} s")
+                        session.abort(self._silence_reason(loop.time() - heard_at))
         finally:
             session.on_pong = None
 
+    def _silence_reason(self, silent_s: float) -> str:
+        """Return why a silent server is marked as down, with the option that has decided it."""
+        options = self._options
+        reason = f"no heartbeat for {silent_s:.1f} s"
+        if options.detector is not None:
+            return f"{reason}; ClusterOptions.detector treats that as a failure"
+        missed, interval_s = options.max_missed_heartbeats, options.heartbeat_s
+        return f"{reason}; max_missed_heartbeats is {missed} and heartbeat_s is {interval_s:g} s"
+
     def _ping(self, connections: Iterable[PooledConnection], now: float) -> None:
+        if self._is_debugging and self._silence.stalled:
+            return  # a paused server would read all pings at once, and disconnect because of their rate
         for connection in connections:  # there are several if `pool_size` > 1
             connection.session.beat()
         self._silence.pinged(now, self._min_ping_interval_s())

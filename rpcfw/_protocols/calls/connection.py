@@ -150,7 +150,10 @@ class PooledConnection:
             except asyncio.CancelledError:
                 self.session.abort("the connection attempt was cancelled")
                 raise
-        reason = f"{self.peer} did not complete the handshake within {timeout_s:g} s; is it an rpcfw server?"
+        reason = (
+            f"{self.peer} did not complete the handshake within {timeout_s:g} s; is it an rpcfw server? "
+            "To wait longer, increase handshake_timeout_s"
+        )
         self.session.abort(reason)
         raise not_connected(reason)
 

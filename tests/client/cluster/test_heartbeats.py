@@ -90,7 +90,7 @@ async def test_a_silent_server_is_down_after_three_missed_heartbeats(blocked_s):
         await asyncio.sleep(10)
     (down,) = [event for event in network.events if event.kind is EventKind.DOWN]
     assert down.at - heard_at == pytest.approx(9)
-    assert down.reason == "no heartbeat for 9.0 s"
+    assert down.reason == "no heartbeat for 9.0 s; max_missed_heartbeats is 3 and heartbeat_s is 3 s"
 
 
 @pytest.mark.parametrize(("answers", "down_at"), [(False, 29), (True, 30)])
@@ -141,7 +141,8 @@ async def test_a_custom_detector_decides_when_a_silent_server_is_down(timeout_s)
         await asyncio.sleep(0.1)
         server.connections[0].is_silent = True
         await asyncio.sleep(timeout_s)
-    assert network.reasons(EventKind.DOWN) == [f"no heartbeat for {timeout_s:.1f} s"]
+    reason = f"no heartbeat for {timeout_s:.1f} s; ClusterOptions.detector treats that as a failure"
+    assert network.reasons(EventKind.DOWN) == [reason]
 
 
 class OnlySuspicion(HeartbeatTimeout):

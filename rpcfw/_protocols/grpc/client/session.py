@@ -20,6 +20,7 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.runtime.debug_mode import BREAKPOINT_ADVICE, patience_s
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import log_counts
@@ -149,7 +150,8 @@ class ClientSession(Http2Link):
                 was_paused = now - due >= _PAUSE_S
                 is_recheck = due > abort_at
                 if is_recheck or not was_paused:
-                    self.abort(f"the server did not respond to a ping within {timeout_s:g} s")
+                    reason = f"the server did not respond to a ping within {timeout_s:g} s"
+                    self.abort(f"{reason} (keepalive_timeout_s); {BREAKPOINT_ADVICE}")
                     return
                 next_at = now + _RECHECK_S
         due = now + min(interval_s, timeout_s, _CHECK_INTERVAL_S if self.streams else math.inf)
@@ -201,7 +203,7 @@ class ClientSession(Http2Link):
             unsent = sum(map(self.unsent, awaited))
             remaining = len(awaited) + unsent + self._outflow.undelivered()
             if remaining < last_remaining:
-                give_up_at = now + DELIVERY_STALL_S
+                give_up_at = now + patience_s(DELIVERY_STALL_S)
             last_remaining = remaining
             if now >= give_up_at:
                 self.unread -= awaited

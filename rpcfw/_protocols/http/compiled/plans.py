@@ -146,7 +146,7 @@ class Planner:
             codec=call.codec,
             content_type=call.content_type,
             media_type=call.media_type,
-            timeout_s=call.timeout_s,
+            timeout_s=None if call.dispatcher.is_debugging else call.timeout_s,
             response_limit=MIN_GZIP_BYTES if sends_result and not needs_connection_header else 0,
             response_start=functools.lru_cache(maxsize=1)(functools.partial(response_start, status, headers)),
         )

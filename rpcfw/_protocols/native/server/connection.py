@@ -84,7 +84,7 @@ class ServerConnection(ServerRequests):
         self.session.close(reason)
         for exchange in list(self._exchanges.values()):
             # `insist` also interrupts a handler that is shielded, or is cleaning up after an earlier cancellation.
-            self._cancel(exchange, insist=True)
+            self.dispatcher.cancel(exchange, insist=True)
 
     def send_away(self, reason: str) -> None:
         """Send a GOAWAY frame, which asks the client to finish its current calls and then close the connection."""
@@ -125,6 +125,6 @@ class ServerConnection(ServerRequests):
         for exchange in list(self._exchanges.values()):
             self._orphan(exchange)
             if not exchange.codec.spec.oneway:  # no caller waits for one-way calls, so they continue
-                self._cancel(exchange)
+                self._abandon(exchange)
         if not self._exchanges:
             self._rest()
