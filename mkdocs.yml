@@ -60,6 +60,7 @@ nav:
       - guide/http.md
       - guide/authentication.md
       - guide/testing.md
+      - guide/debugging.md
       - operations/deployment.md
       - concepts.md
       - examples/README.md
