@@ -291,6 +291,7 @@ def test_a_call_still_fails_if_no_server_listens(cluster):
     simulate(scenario, 1)
 
 
+@pytest.mark.both_loops
 async def test_a_tls_client_waits_for_the_handshake():
     may_close = asyncio.Event()
 
@@ -373,7 +374,7 @@ async def test_an_http_handler_has_no_deadline():
         for _ in range(3):  # the compiled core takes over after the first
             writer.write(http_request("has_deadline"))
             await reader.readuntil(b"\r\n\r\n")
-            assert await reader.readexactly(5) == b"false"
+            assert await reader.readuntil(b"e") == b"false"  # "true" also ends there
         writer.close()
         await writer.wait_closed()
 
