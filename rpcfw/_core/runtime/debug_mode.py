@@ -7,10 +7,9 @@ Neither gives up on a silent peer. Clients and servers read the variable when th
 from __future__ import annotations
 
 import functools
+import logging
 import math
 import os
-
-from rpcfw._core.text.logs import get_logger
 
 BREAKPOINT_ADVICE = "if it is paused in a debugger, set RPCFW_DEBUG=1"
 """The end of an error about a silent peer."""
@@ -42,7 +41,7 @@ def announce_debugging() -> None:
 
 @functools.cache
 def _announce(pid: int) -> None:
-    get_logger("rpcfw").warning(
+    logging.getLogger("rpcfw").warning(  # no text from a peer, so it needs no escaping
         "RPCFW_DEBUG is set, so process %d ignores the deadlines of its callers, has no default timeout, and waits "
         "for silent peers; do not set it in production",
         pid,
