@@ -162,7 +162,7 @@ def check_token(token: object) -> str:
 
 
 def require_token(token: str) -> None:
-    """Raise RpcError unless the current call has `token` as its bearer token. An empty one admits nobody."""
+    """Raise RpcError unless the current call has `token` as its bearer token. An empty one matches no call."""
     sent = bearer_token(current_call()) or ""
     if not token or not hmac.compare_digest(sent.encode(errors="replace"), token.encode()):
         message = "the token is missing or wrong"
