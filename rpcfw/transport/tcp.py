@@ -17,6 +17,8 @@ from collections.abc import Sequence
 from types import MappingProxyType
 from typing import Any, Self
 
+import msgspec
+
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.transport.acceptor import Acceptor, SocketListener
 from rpcfw.transport.failure import unlistenable
@@ -79,8 +81,7 @@ class TcpTransport:
         return await ServerSockets(self._reuse_port, self._backlog).listen(endpoint, receiver)
 
 
-@dataclasses.dataclass(frozen=True)
-class ServerSockets:
+class ServerSockets(msgspec.Struct, frozen=True):
     """Creates listening TCP sockets, with or without TLS."""
 
     reuse_port: bool

@@ -1,10 +1,10 @@
 """The stub of a Protocol learns from the handshake that its service is replicated, and then retries like any other."""
 
 import asyncio
-import dataclasses
 from typing import Protocol
 from unittest import mock
 
+import msgspec
 import pytest
 
 import rpcfw
@@ -132,7 +132,9 @@ async def test_a_command_without_a_key_is_not_retried_because_an_earlier_handsha
         counter = client.stub(Counter)
         assert await counter.add() == 1
         pack = Hello.pack
-        with mock.patch.object(Hello, "pack", lambda hello: pack(dataclasses.replace(hello, replicated=()))):
+        with mock.patch.object(
+            Hello, "pack", lambda hello: pack(msgspec.structs.replace(hello, replicated=()))
+        ):
             await cluster.deploy(ReplicatedCounter)
             with pytest.raises(rpcfw.RpcError, match="may have run"):
                 await counter.add()

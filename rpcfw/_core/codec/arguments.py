@@ -7,11 +7,10 @@ declared classes. Any other value is *reduced* to its declared fields before it 
 from __future__ import annotations
 
 import copy
-import dataclasses
 import enum
 import functools
 from collections.abc import Callable, Container, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -52,8 +51,7 @@ _MAP16 = b"\xde"  # starts a msgpack map whose size follows in two bytes
 _IMMUTABLE = (str, bytes, int, float, type(None), enum.Enum)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, eq=False)
-class ArgumentsPlan(Plan):
+class ArgumentsPlan(Plan, frozen=True, eq=False, kw_only=True):
     """Encodes and decodes the arguments of a call. Its `type` is a `msgspec.Struct` with a field for each.
 
     Attributes:
@@ -66,7 +64,7 @@ class ArgumentsPlan(Plan):
     names: tuple[str, ...] = ()
     nodes: tuple[Node, ...] = ()
     binaries: tuple[tuple[bytes, int], ...] = ()
-    decode_record: Convert = dataclasses.field(kw_only=True)
+    decode_record: Convert
 
     def reducer(self, finish: Convert, *, reveal: bool) -> Convert:
         """Return a function that removes undeclared fields from the arguments, and returns them by name."""
@@ -110,10 +108,10 @@ class ArgumentsPlan(Plan):
         self, error: Exception, value: Arguments, references: Container[int] = ()
     ) -> MessageError:
         """Convert an exception from `encode` to a `MessageError` that identifies the invalid argument."""
-        return Plan.encoding_error(self, error, dict(zip(self.names, value, strict=True)), references)
+        return super().encoding_error(error, dict(zip(self.names, value, strict=True)), references)
 
 
-class _Parameter(NamedTuple):
+class _Parameter(msgspec.Struct, frozen=True):
     name: str
     node: Node
     default: object

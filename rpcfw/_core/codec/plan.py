@@ -15,6 +15,8 @@ import weakref
 from collections.abc import Callable, Container, Sequence
 from typing import Any
 
+import msgspec
+
 from rpcfw._core.codec.common.arrays import sending_arrays
 from rpcfw._core.codec.common.errors import MessageError
 from rpcfw._core.codec.common.functions import Buffer, Convert, Encoded, on_first_use, same, then
@@ -65,8 +67,7 @@ _decodable = weakref.WeakSet[Node]()
 """The types for which a decoder has been built."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True, eq=False)
-class Plan:
+class Plan(msgspec.Struct, frozen=True, eq=False):
     """Encodes and decodes values of one declared type.
 
     `encode` and `decode` raise the errors of the underlying library, so that valid messages incur no overhead. Pass
@@ -87,12 +88,10 @@ class Plan:
     decode: Convert
     decode_small: Convert
     read: object = None
-    open_stream: Callable[[], tuple[Convert, Callable[[int | None], None]]] | None = dataclasses.field(
-        default=None, kw_only=True
-    )
-    decode_unlimited: Convert | None = dataclasses.field(default=None, kw_only=True)
-    is_reply: bool = dataclasses.field(default=False, kw_only=True)
-    is_request: bool = dataclasses.field(default=False, kw_only=True)
+    open_stream: Callable[[], tuple[Convert, Callable[[int | None], None]]] | None = None
+    decode_unlimited: Convert | None = None
+    is_reply: bool = False
+    is_request: bool = False
 
     @property
     def node(self) -> Node:

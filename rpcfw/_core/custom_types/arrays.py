@@ -11,7 +11,7 @@ import itertools
 import math
 import re
 import sys
-from typing import Any, ClassVar, Literal, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from rpcfw._core.hints import alternatives_of, arguments_of, class_of, unwrapped
 
@@ -54,8 +54,7 @@ class NdArray:
     data: bytes
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class ArrayType:
+class ArrayType(NamedTuple):
     """The arrays that an annotation allows. The methods raise ValueError for any other array.
 
     Attributes:
@@ -65,7 +64,11 @@ class ArrayType:
 
     scalars: tuple[Any, ...] = ()
     shape: tuple[int | None, ...] | None = None
-    wire_type: ClassVar[Any] = NdArray
+
+    @property
+    def wire_type(self) -> Any:
+        """The class that describes an array on the wire."""
+        return NdArray
 
     @property
     def cls(self) -> Any:

@@ -5,7 +5,6 @@ Such a type has a `__get_pydantic_core_schema__` method, either on its class or 
 
 from __future__ import annotations
 
-import dataclasses
 import fractions
 import functools
 import importlib
@@ -13,7 +12,7 @@ import ipaddress
 import pathlib
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcfw._core.custom_types.classes import has_wire_format
 from rpcfw._core.hints import class_of, unwrapped
@@ -25,8 +24,7 @@ TEXT_LIKE = (pathlib.PurePath, re.Pattern, fractions.Fraction, *_ADDRESSES)
 _SCALARS: dict[Any, Any] = {"string": str, "integer": int, "number": float, "boolean": bool}
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Described:
+class Described(NamedTuple):
     """The wire form of a type that pydantic validates and serializes.
 
     Attributes:

@@ -55,7 +55,7 @@ TEXT_FORMATS: Final = {
 # Any number a little below the largest 32-bit float, about 3.4e38, would do. Smaller numbers need no range check.
 _NEAR_MAX_FLOAT32: Final = 3e38
 FLOAT_TEXT: Final = re.compile(r"-?\d++[.eE][-+.eE\d]*")
-_ENUM_NUMBER: Final = re.compile(r"\s*+[-+]?\d++(_\d++)*+(\.0)?\s*")
+_ENUM_NUMBER: Final = r"\s*+[-+]?\d++(_\d++)*+(\.0)?\s*"
 
 
 class FieldError(ValueError):
@@ -258,7 +258,7 @@ def known_value(field: Any, value: Any) -> Any:
     is_float = is_integer and (type(value) is float or (type(value) is str and FLOAT_TEXT.fullmatch(value)))
     if is_float and not (float(value).is_integer() and abs(float(value)) < 2**53):
         raise ValueError(f"{field.name}: {value!r} is not an exact integer; write only its digits")
-    if field.enum_type and _ENUM_NUMBER.fullmatch(str(value)) and not -(2**31) <= float(value) < 2**31:
+    if field.enum_type and re.fullmatch(_ENUM_NUMBER, str(value)) and not -(2**31) <= float(value) < 2**31:
         raise ValueError(f"{field.name}: {value!s:.40} is out of range")  # json_format would truncate it
     kind = (
         "google.protobuf.BytesValue"

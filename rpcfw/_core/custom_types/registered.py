@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 import sys
 import uuid
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from rpcfw._core.custom_types.arrays import ArrayType, array_type
 from rpcfw._core.custom_types.classes import has_wire_format
@@ -21,8 +20,7 @@ _ENCODED_AS_BASE = (list, tuple, set, frozenset, dict, uuid.UUID)
 """msgspec serializes subclasses of these classes without calling a hook."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class CustomType:
+class CustomType(NamedTuple):
     """A registered class and its conversion to and from a wire type."""
 
     cls: type

@@ -8,7 +8,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -44,8 +43,7 @@ class Fingerprint(NamedTuple):
     places: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _Fragment:
+class _Fragment(NamedTuple):
     """The cached JSON representation of a class or union, used to compute method fingerprints."""
 
     # parts: The pieces of the JSON text.

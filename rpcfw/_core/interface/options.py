@@ -4,9 +4,8 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcfw._core.interface.spec import Offload
 from rpcfw.errors import InterfaceError
@@ -14,8 +13,7 @@ from rpcfw.errors import InterfaceError
 _ATTRIBUTE = "__rpcfw_method__"
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class MethodOptions:
+class MethodOptions(NamedTuple):
     """The options of one method."""
 
     timeout_s: float | None = None
@@ -40,22 +38,22 @@ def options_of(function: Any) -> MethodOptions | None:
 def has_own_options(cls: type) -> bool:
     """Return whether `@method(...)` or `@idempotent` has set an option on a class itself, rather than on a base."""
     options: MethodOptions = vars(cls).get(_ATTRIBUTE, NO_OPTIONS)
-    return dataclasses.replace(options, local=False) != NO_OPTIONS
+    return options._replace(local=False) != NO_OPTIONS
 
 
 def attach(function: Any, options: MethodOptions) -> None:
     """Add options to a function. Raises InterfaceError if an option is already set to a different value."""
     merged: dict[str, Any] = {}
     present = options_of(function) or NO_OPTIONS
-    for field in dataclasses.fields(MethodOptions):
-        values = [getattr(present, field.name), getattr(options, field.name)]
-        given = [value for value in values if value != field.default]
+    for name, default in NO_OPTIONS._asdict().items():
+        values = [getattr(present, name), getattr(options, name)]
+        given = [value for value in values if value != default]
         if len(given) == 2 and given[0] != given[1]:
             raise InterfaceError(
-                f"{getattr(function, '__qualname__', function)}: the option {field.name} has conflicting "
+                f"{getattr(function, '__qualname__', function)}: the option {name} has conflicting "
                 f"values {given[0]!r} and {given[1]!r}; set it only once"
             )
-        merged[field.name] = given[0] if given else field.default
+        merged[name] = given[0] if given else default
     try:
         setattr(function, _ATTRIBUTE, MethodOptions(**merged))
     except AttributeError:

@@ -10,7 +10,7 @@ import dataclasses
 import inspect
 import re
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcfw._core.hints import (
     Bindings,
@@ -42,8 +42,7 @@ _KINDS = {
 _IDENTIFIER = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Declaration:
+class Declaration(NamedTuple):
     """A function declared in an interface class.
 
     Attributes:

@@ -7,7 +7,7 @@ import random
 _MAX_EXPONENT = 64  # avoids float overflow in a loop that fails for a long time
 
 
-@dataclasses.dataclass(slots=True)
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class Backoff:
     """Delays that grow from `first_s` to `max_s`. With `rng`, each is scaled by a random number within `jitter`."""
 

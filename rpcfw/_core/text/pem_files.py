@@ -7,7 +7,7 @@ import re
 import ssl
 from pathlib import Path
 
-_BEGIN = re.compile(rb"(\A\xef\xbb\xbf|^)-----BEGIN [A-Z\d ]+----- *\r?$", re.MULTILINE)
+_BEGIN = rb"(?m)(\A\xef\xbb\xbf|^)-----BEGIN [A-Z\d ]+----- *\r?$"
 """Matches the first line of a block. OpenSSL accepts a byte order mark at the start of the file."""
 _DER = b"\x30"
 """The first byte of binary certificates, keys and PKCS #12 files."""
@@ -24,7 +24,7 @@ def pem_problem(*paths: str | os.PathLike[str] | None) -> str:
             return f"{path} is empty"
         if data.startswith(_DER):
             return f"{path} is in a binary format (DER or PKCS #12); convert it to PEM with openssl"
-        if not _BEGIN.search(data):
+        if not re.search(_BEGIN, data):
             causes = "OpenSSL cannot read UTF-16, CR line endings or a byte order mark inside a file"
             return f"{path} has no readable '-----BEGIN' line; {causes}, so save it as plain UTF-8"
     return ""

@@ -17,12 +17,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-import dataclasses
 import logging
 import traceback
 import weakref
 from collections.abc import Hashable
 from typing import Any
+
+import msgspec
 
 from rpcfw._core.text.logs import related_errors
 from rpcfw.errors import RpcError
@@ -31,8 +32,7 @@ IN_FULL = 5
 PERIOD_S = 10.0
 
 
-@dataclasses.dataclass(slots=True)
-class _Tally:
+class _Tally(msgspec.Struct):
     """The occurrences of one error in the current period. It keeps only text, so that calls can be freed."""
 
     logger: logging.Logger

@@ -6,10 +6,9 @@ A *place* is an index in `Node.members`. A *tag* is a field with a fixed set of 
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.tree.built_ins import SCALARS, built_in_converter, items_of
@@ -31,8 +30,7 @@ from rpcfw._core.tree.traits import foreign_kind
 from rpcfw._core.tree.unions import is_untagged, own_fields, tags_of
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _AcceptedData:
+class _AcceptedData(NamedTuple):
     """The built-in data that a member of a union accepts.
 
     Attributes:

@@ -19,9 +19,9 @@ A `Path` in a model's field of type `Path | Any` arrives as a `str`. Remove `Any
 from __future__ import annotations
 
 import collections
-import dataclasses
 import enum
 from collections.abc import Container, Iterator, Sequence
+from typing import NamedTuple
 
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.tree.nodes import (
@@ -52,8 +52,7 @@ LITERAL_NAME = "literal"
 _MAX_NAME_DEPTH = 4
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Distinction:
+class Distinction(NamedTuple):
     """How the members of a union differ on the wire.
 
     Attributes:

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import dataclasses
 import enum
 import functools
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Protocol, TypeVar
+
+import msgspec
 
 from rpcfw._core.codec import MessageError, Plan
 from rpcfw._core.method_codec import MethodCodec
@@ -225,7 +226,7 @@ class LinkedCodecs:
             for release_after in kept.values():
                 release_after(0.0)
 
-        return items and dataclasses.replace(items, decode=functools.partial(decode, items)), release
+        return items and msgspec.structs.replace(items, decode=functools.partial(decode, items)), release
 
     def link(self, codec: MethodCodec) -> MethodCodec:
         """Return a copy of a method's codec for this session."""
@@ -245,10 +246,12 @@ class LinkedCodecs:
         changes: dict[str, Any] = {
             name: functools.partial(self._decode, getattr(plan, name)) for name in decoders
         }
-        return dataclasses.replace(plan, encode=functools.partial(self._encode_message, plan), **changes)
+        return msgspec.structs.replace(plan, encode=functools.partial(self._encode_message, plan), **changes)
 
     def _items(self, plan: Plan) -> Plan:
-        return dataclasses.replace(self._plan(plan), open_stream=functools.partial(self._open_stream, plan))
+        return msgspec.structs.replace(
+            self._plan(plan), open_stream=functools.partial(self._open_stream, plan)
+        )
 
     def _decode(self, decode: Callable[[Any], Any], data: Any) -> Any:
         self._table.returned.clear()

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
 from typing import Any
+
+import msgspec
 
 from rpcfw._core.budget import Budget
 from rpcfw._protocols.native.busy_poller import BusyPoller
@@ -17,8 +18,7 @@ def _scratch() -> memoryview:
     return memoryview(bytearray(SCRATCH_BYTES))
 
 
-@dataclasses.dataclass(slots=True)
-class Resources:
+class Resources(msgspec.Struct):
     """Resources shared by the connections of one client or server, which all run on the same loop.
 
     Attributes:
@@ -32,9 +32,9 @@ class Resources:
     """
 
     budget: Budget
-    poller: BusyPoller = dataclasses.field(default_factory=lambda: BusyPoller(0))
+    poller: BusyPoller = msgspec.field(default_factory=lambda: BusyPoller(0))
     pacer: WritePacer | None = None
-    scratch: memoryview = dataclasses.field(default_factory=_scratch)
+    scratch: memoryview = msgspec.field(default_factory=_scratch)
     links: int = 0
     references: Callable[[Any], ReferenceTable] | None = None
-    replicated: set[str] = dataclasses.field(default_factory=set)
+    replicated: set[str] = msgspec.field(default_factory=set)

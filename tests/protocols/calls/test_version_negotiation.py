@@ -8,6 +8,7 @@ import enum
 from collections.abc import AsyncIterator
 from typing import Any, Literal, NamedTuple
 
+import msgspec
 import pytest
 
 import rpcfw
@@ -183,8 +184,8 @@ async def test_equal_interfaces_skip_comparison_unless_the_server_omits_field_po
     hello = server._connections.table.hello
     version, methods = hello.services["tests.Map"]
     assert methods["look"].places
-    released = {name: dataclasses.replace(entry, places="") for name, entry in methods.items()}
-    hello = dataclasses.replace(hello, services={**hello.services, "tests.Map": (version, released)})
+    released = {name: msgspec.structs.replace(entry, places="") for name, entry in methods.items()}
+    hello = msgspec.structs.replace(hello, services={**hello.services, "tests.Map": (version, released)})
     server._connections.table = dataclasses.replace(server._connections.table, hello=hello)
     assert await tcp_harness.connect(server).stub(Map).look(LatitudeFirst(1.0, 2.0)) == 1.0
     assert gate.described == 1

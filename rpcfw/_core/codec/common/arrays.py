@@ -8,7 +8,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import itertools
-import secrets
+import os
 import weakref
 from contextvars import ContextVar
 from typing import Any, Final
@@ -29,7 +29,7 @@ _BIN32: Final = b"\xc6"
 _BYTES_PER_STEP: Final = 256
 """Limits the search for arrays to the first `len(message) // _BYTES_PER_STEP` values. Later arrays are copied."""
 
-_PREFIX: Final = secrets.token_bytes(16)
+_PREFIX: Final = os.urandom(16)
 """The start of every token. It is random, so that no other value is mistaken for a token."""
 _REUSED_SIZES: Final = range(1 << 20, (32 << 20) + 1)
 """The sizes for which `_copied` reuses its buffer. The upper bound limits the memory that stays allocated."""

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import enum
 import functools
+import os
 import re
-import secrets
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -26,7 +26,7 @@ _MARK = b"\xdb\0\0\0"
 """The type byte of str 32, and the first three bytes of a length below 256."""
 find_mark = re.compile(re.escape(_MARK)).search
 """Searches a message for the byte sequence that flags an unset field. A match inside a value is a false positive."""
-PREFIX = secrets.token_hex(8)
+PREFIX = os.urandom(8).hex()
 """The prefix for the names of unset fields. It is random so that it cannot collide with keys sent by a peer."""
 _PREFIX_BYTES = PREFIX.encode()
 

@@ -23,8 +23,10 @@ class Walker:
     """Builds functions that copy a value and convert some of its parts. The functions raise PlacedError.
 
     A subclass selects the parts in `of`, and calls `inside` for the collections, unions and classes that contain
-    them. Equal walkers share their functions, so a subclass with options should be a frozen dataclass.
+    them. Equal walkers share their functions, so a subclass with options should be a frozen Struct.
     """
+
+    __slots__ = ()
 
     rejects_objects: ClassVar[bool] = False
     """Whether `unfit` rejects all values except scalars. Passing an unknown object on could leak its fields."""

@@ -43,7 +43,7 @@ class MessageCounts(NamedTuple):
     values: int
 
 
-@dataclasses.dataclass(slots=True)
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class _MessageLimits:
     """The limits that the program has set. None selects the default."""
 

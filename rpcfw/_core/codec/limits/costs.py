@@ -23,12 +23,13 @@ The price does not include:
 
 from __future__ import annotations
 
-import dataclasses
 import decimal
 import enum
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
+
+import msgspec
 
 from rpcfw._core.codec.limits.fail_fast import fails_fast
 from rpcfw._core.hints.pydantic_versions import extra_annotation
@@ -93,8 +94,7 @@ class FieldCost(NamedTuple):
     saved: int
 
 
-@dataclasses.dataclass(eq=False)
-class Cost:
+class Cost(msgspec.Struct, eq=False):
     """The price of a value of one type, and the costs of its parts.
 
     Attributes:
@@ -120,12 +120,12 @@ class Cost:
     items: Cost | None = None
     entries: EntryCosts | None = None
     shape: Shape | None = None
-    fields: dict[object, FieldCost] = dataclasses.field(default_factory=dict)
+    fields: dict[object, FieldCost] = msgspec.field(default_factory=dict)
     defaults: int = 0
-    required: list[tuple[str, ...]] = dataclasses.field(default_factory=list)
-    tags: dict[str, Sequence[object]] = dataclasses.field(default_factory=dict)
+    required: list[tuple[str, ...]] = msgspec.field(default_factory=list)
+    tags: dict[str, Sequence[object]] = msgspec.field(default_factory=dict)
     members: tuple[Cost, ...] = ()
-    members_by_name: dict[str, Cost] = dataclasses.field(default_factory=dict)
+    members_by_name: dict[str, Cost] = msgspec.field(default_factory=dict)
     free_classes: tuple[type, ...] = ()
     branches: int = 1
     per_comma: int = 0

@@ -26,6 +26,8 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from rpcfw._core.codec.common.core_schemas import (
     Schema,
     adapter_of,
@@ -417,8 +419,7 @@ class _SchemaCopy:
         return schema
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _Tag:
+class _Tag(msgspec.Struct, frozen=True):
     """A Literal field that identifies the models of a union. `places` has the model's position for each value."""
 
     name: str

@@ -123,7 +123,7 @@ def size_guard(descriptor: Descriptor, declared: object = Any) -> SizeGuard:
     return unchecked_bytes(guard.model) if can_expand else sys.maxsize, check
 
 
-@dataclasses.dataclass(slots=True)
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class _Totals:
     """The running totals for all protobuf messages in one request or reply.
 

@@ -49,7 +49,7 @@ _Pairs = Iterable[tuple[object, object]]
 """Parts of a validated value, each with the data that it was created from."""
 
 
-class _Default(NamedTuple):
+class _Default(msgspec.Struct, frozen=True):
     """The default of a field, and the forms in which it can arrive. A default that varies has no forms."""
 
     value: object = None

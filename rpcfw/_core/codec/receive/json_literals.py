@@ -15,7 +15,6 @@ Rewriting means parsing the document twice, so two cheap filters come first. Eac
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import datetime
 import decimal
 import re
@@ -207,8 +206,7 @@ def _is_integer(node: Node) -> bool:
     return node.cls is int or (isinstance(node, Choice) and any(type(value) is int for value in node.values))
 
 
-@dataclasses.dataclass(frozen=True)
-class _Rewriter(Walker):
+class _Rewriter(Walker, msgspec.Struct, frozen=True):
     """Rewrites a parsed document, in which numbers with a fraction or an exponent are `msgspec.Raw`.
 
     Attributes:
@@ -221,7 +219,7 @@ class _Rewriter(Walker):
 
     def of(self, node: Node) -> Convert:
         if has_input_validator_note(node) and not self.is_input:
-            return dataclasses.replace(self, is_input=True).of(node)
+            return msgspec.structs.replace(self, is_input=True).of(node)
         if isinstance(node, Custom):
             return (
                 _Rewriter(in_model=False).of(node.wire) if isinstance(node.conversion, CustomType) else same
@@ -229,7 +227,7 @@ class _Rewriter(Walker):
         if is_encoded(node):
             return same
         if not self.in_model and (is_foreign(node) or is_untagged(node)):
-            return dataclasses.replace(self, in_model=True).of(node)
+            return msgspec.structs.replace(self, in_model=True).of(node)
         if _is_decimal(node):
             convert = _as_text if self.in_model else _as_finite_text
             if self.is_input:

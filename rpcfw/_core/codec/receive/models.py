@@ -251,8 +251,7 @@ def _bound_member(name: object, members: Iterable[str]) -> str:
     return found[0]
 
 
-@dataclasses.dataclass(frozen=True)
-class _NamedMembers(Walker):
+class _NamedMembers(Walker, msgspec.Struct, frozen=True):
     """Replaces the data of each untagged union with a value of the member that the sender has named."""
 
     dialect: DataDialect
@@ -294,8 +293,7 @@ class _NamedMembers(Walker):
         return explained(member.bare, _MemberValue(self.dialect).of(member.bare))
 
 
-@dataclasses.dataclass(frozen=True)
-class _MemberValue(Walker):
+class _MemberValue(Walker, msgspec.Struct, frozen=True):
     """Converts the data of a named member, and leaves the validators and encodings outside of classes to pydantic.
 
     pydantic validates the result once more, and must not decode `Base64Bytes` or run a validator a second time.
@@ -327,8 +325,7 @@ class _MemberValue(Walker):
         return self.inside(node)
 
 
-@dataclasses.dataclass(frozen=True)
-class _ModelInput(Walker):
+class _ModelInput(Walker, msgspec.Struct, frozen=True):
     """Creates the custom types in a model's input, and for strict mode also dates, tuples and so on.
 
     Attributes:
@@ -364,7 +361,7 @@ class _ModelInput(Walker):
             return self._for_strict_mode(node)
         # In a union such as `int | Decimal`, create the value as for strict mode, so that its class selects the member.
         if _is_ambiguous(node) and not self.dialect.is_json:
-            return dataclasses.replace(self, is_strict=True).inside(node)
+            return msgspec.structs.replace(self, is_strict=True).inside(node)
         return self.inside(node) if node.holds(_needs_preparation) else same
 
     def _for_strict_mode(self, node: Node) -> Convert:
@@ -399,7 +396,7 @@ class _ModelInput(Walker):
         # `is_strict` is true if any part of the model is strict. The validator of a field that is not strict itself
         # must still receive the JSON data, such as the text of a date.
         if self.is_strict and self.dialect.is_json and _reads_lax_input(owner, field):
-            return dataclasses.replace(self, is_strict=False).field(owner, field)
+            return msgspec.structs.replace(self, is_strict=False).field(owner, field)
         convert = self.of(field.node)
         if convert is not same and isinstance(owner, Model) and serializer_mode(owner, field):
             return _unchanged_on_error(convert)  # the field's serializer may have another format
@@ -470,7 +467,7 @@ def _columns_validator(columns: Node, dialect: DataDialect) -> Convert:
     return explained(columns, functools.partial(dialect.hook, columns.cls))
 
 
-class _MarkedInput(_ModelInput):
+class _MarkedInput(_ModelInput, frozen=True):
     """A `_ModelInput` for data in which the unset fields still have their marks."""
 
     def keys_of(self, field: TypedField) -> Iterable[str]:

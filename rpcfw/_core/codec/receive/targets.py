@@ -55,8 +55,7 @@ _MAX_EXPANDED_REFERENCES = 64
 _ABSENT = object()
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class DataDialect:
+class DataDialect(msgspec.Struct, frozen=True):
     """The conventions of decoded built-in data.
 
     Attributes:

@@ -8,13 +8,14 @@ The test is described as data, an `Expected`, so that the C extension can run it
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import itertools
 import operator
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, Final, TypeAlias
+
+import msgspec
 
 from rpcfw._core.codec.common.functions import Convert
 from rpcfw._core.hints.shape import REQUIRED
@@ -184,6 +185,8 @@ class Policy:
     By default, it expects the declared class of every part that is not open.
     """
 
+    __slots__ = ()
+
     rules_class: ClassVar[type[Rules]] = dict
 
     def is_open(self, node: Node) -> bool:
@@ -225,11 +228,10 @@ def _usual_classes(node: Node) -> list[type]:
     return list(SCALARS.get(node.cls, (node.cls,)))
 
 
-@dataclasses.dataclass
-class Builder:
+class Builder(msgspec.Struct):
     """Collects the rules of a type and of the types in it. For a recursive type, they refer to themselves."""
 
-    made: dict[tuple[Node, Policy], Rules] = dataclasses.field(default_factory=dict)
+    made: dict[tuple[Node, Policy], Rules] = msgspec.field(default_factory=dict)
 
     def of(self, node: Node, policy: Policy) -> Expected:
         """Return what a policy expects of a type. The result is incomplete until `expectation` returns."""

@@ -341,8 +341,7 @@ def _may_hide_stray(node: Node) -> bool:
     return is_literal or (isinstance(node, Foreign) and is_plain(node))
 
 
-@dataclasses.dataclass(frozen=True)
-class _ExactClasses(Policy):
+class _ExactClasses(Policy, msgspec.Struct, frozen=True):
     """Expects that the objects that pydantic writes have exactly their declared classes.
 
     Attributes:

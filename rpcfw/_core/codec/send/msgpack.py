@@ -11,7 +11,6 @@ run.
 
 from __future__ import annotations
 
-import dataclasses
 import datetime
 import enum
 import functools
@@ -124,8 +123,7 @@ class Purpose(enum.Enum):
     """Like `STORE`, but a validator or a union inspects the data, so models and datetimes keep their wire format."""
 
 
-@dataclasses.dataclass(frozen=True)
-class Reducer(Walker, Policy):
+class Reducer(Walker, Policy, msgspec.Struct, frozen=True):
     """Builds the functions that reduce values. It is also the `Policy` that says which values need no reduction.
 
     Attributes:
@@ -158,7 +156,7 @@ class Reducer(Walker, Policy):
         if self.is_open(node):
             return same
         if self.rejects_strays and is_plain(node):
-            return then(dataclasses.replace(self, rejects_strays=False).of(node), strays_checker(node))
+            return then(msgspec.structs.replace(self, rejects_strays=False).of(node), strays_checker(node))
         if self.converts_numbers and not self.may_change(node):
             return then(self._keeping_numbers().of(node), numbers_fixer(node))
 
@@ -225,7 +223,7 @@ class Reducer(Walker, Policy):
         return if_exact(expectation(node, _UnchangedOutsideCollections(self)), test_all, reduce)
 
     def _keeping_numbers(self) -> Reducer:
-        return dataclasses.replace(self, converts_numbers=False)
+        return msgspec.structs.replace(self, converts_numbers=False)
 
     def _expected_part(self, node: Node, builder: Builder) -> Expected:
         """Return what is expected of an item, or of a field of a TypedDict."""
@@ -614,8 +612,7 @@ class Reducer(Walker, Policy):
         return pack_all
 
 
-@dataclasses.dataclass(frozen=True)
-class _UnchangedNumbers(Policy):
+class _UnchangedNumbers(Policy, msgspec.Struct, frozen=True):
     """Expects the same as a reducer, but with `unchanged_numbers` in TypedDicts and next to instances.
 
     Otherwise, an `IntEnum` in each row would cause all rows to be copied.
@@ -651,7 +648,7 @@ class _UnchangedNumbers(Policy):
         return unchanged_numbers(node) or self.reducer.expected(node)
 
 
-class _UnchangedOutsideCollections(_UnchangedNumbers):
+class _UnchangedOutsideCollections(_UnchangedNumbers, frozen=True):
     """Like `_UnchangedNumbers`, but it does not inspect lists, sets and dicts."""
 
     def is_open(self, node: Node) -> bool:

@@ -20,7 +20,6 @@ then rejects 1 for a `bool`, and reads a `Decimal` as text, which a `float` reje
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import decimal
 import enum
 import functools
@@ -28,6 +27,8 @@ import math
 import numbers
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
+
+import msgspec
 
 from rpcfw._core.codec.common.functions import Convert, on_first_use, same
 from rpcfw._core.codec.common.walker import Walker
@@ -100,8 +101,7 @@ def _is_number(node: Node) -> bool:
     return isinstance(node, Scalar) and node.cls in NUMBER_CLASSES
 
 
-@dataclasses.dataclass(frozen=True)
-class _Numbers(Walker, Policy):
+class _Numbers(Walker, Policy, msgspec.Struct, frozen=True):
     """Converts the numbers in collections. It is also the `Policy` that finds the collections that need no change."""
 
     def is_open(self, node: Node) -> bool:
@@ -217,8 +217,7 @@ def _direct_targets(cls: type) -> tuple[type, ...]:
     return (int, float) if is_integer else ()
 
 
-@dataclasses.dataclass(frozen=True)
-class _Unchanged(Policy):
+class _Unchanged(Policy, msgspec.Struct, frozen=True):
     """Expects values that are encoded like their converted copies, such as named tuples, `Counter`s and `IntEnum`s.
 
     Unlike `_Numbers`, it rejects an int for a float, because the copy would have a float.

@@ -28,6 +28,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Annotated, Any
 
+import msgspec
+
 from rpcfw._core.codec.common.core_schemas import adapter_of, schema_of, serializing_type
 from rpcfw._core.codec.common.dumping import dump, restore
 from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
@@ -172,8 +174,7 @@ def _applied_directly(note: Serializer, node: Node, writers: Writers, parse: Con
     return apply
 
 
-@dataclasses.dataclass(frozen=True)
-class _FieldNames(Walker):
+class _FieldNames(Walker, msgspec.Struct, frozen=True):
     """Replaces the aliases in dumped models with the names of their fields, which MessagePack and protobuf use."""
 
     def of(self, node: Node) -> Convert:

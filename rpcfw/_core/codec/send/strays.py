@@ -9,12 +9,13 @@ and `simple_encoder` tests those of a dataclass while it writes them. `search_be
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 import inspect
 import types
 from collections.abc import Container, Mapping
 from typing import Any
+
+import msgspec
 
 from rpcfw._core.codec.common.errors import PlacedError
 from rpcfw._core.codec.common.functions import Convert, at, same, then
@@ -167,8 +168,7 @@ def _rule_without_records(cls: type) -> Rule:
     return (lambda value: is_exact(_WITHOUT_RECORDS, _parts_of(value))) if is_collection(cls) else None
 
 
-@dataclasses.dataclass(frozen=True)
-class _Strays(Walker, Policy):
+class _Strays(Walker, Policy, msgspec.Struct, frozen=True):
     """Searches a value for strays. As a `Policy`, it finds the values that need no search.
 
     Any other mismatch passes, because the other steps convert or report it.

@@ -8,7 +8,6 @@ JSON omits a row's column if a flush has expired it, as with `onupdate`, and the
 from __future__ import annotations
 
 import copy
-import dataclasses
 import enum
 import functools
 import sys
@@ -49,13 +48,12 @@ def fill_on_first_use(rules: Rules, rule_of: Callable[[type], Rule]) -> None:
     rules[OTHER_CLASSES] = _FirstUse(rules, rule_of)
 
 
-@dataclasses.dataclass(eq=False)
-class _FirstUse:
+class _FirstUse(msgspec.Struct, eq=False):
     """The rule for `OTHER_CLASSES` that `fill_on_first_use` adds."""
 
     rules: Rules
     rule_of: Callable[[type], Rule]
-    added: set[type] = dataclasses.field(default_factory=set)
+    added: set[type] = msgspec.field(default_factory=set)
 
     def __call__(self, value: object) -> bool:
         cls = type(value)
@@ -211,8 +209,7 @@ WITHOUT_MESSAGES: Rules = {}
 fill_on_first_use(WITHOUT_MESSAGES, rule_without_messages)
 
 
-@dataclasses.dataclass(frozen=True)
-class _WithoutMessages(Policy):
+class _WithoutMessages(Policy, msgspec.Struct, frozen=True):
     """Expects that the untyped parts of a value contain no messages."""
 
     def is_open(self, node: Node) -> bool:
@@ -236,8 +233,7 @@ class _WithoutMessages(Policy):
             super().fill(rules, node, builder)
 
 
-@dataclasses.dataclass(frozen=True)
-class MessageReplacer(Walker):
+class MessageReplacer(Walker, msgspec.Struct, frozen=True):
     """Copies a value that has its declared classes, and replaces the messages in its untyped parts.
 
     Attributes:
@@ -264,7 +260,7 @@ class MessageReplacer(Walker):
             return super().record(node)
         inner = self
         if isinstance(node, PydanticClass):
-            inner = dataclasses.replace(self, replace=self.replace_in_model)
+            inner = msgspec.structs.replace(self, replace=self.replace_in_model)
         steps = {each.attribute: inner.of(each.node) for each in node.fields if each.node.holds(is_untyped)}
         if is_untyped(node):
             steps["__pydantic_extra__"] = inner._untyped

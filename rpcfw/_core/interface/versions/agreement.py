@@ -6,7 +6,7 @@
 
 from __future__ import annotations
 
-import dataclasses
+from typing import NamedTuple
 
 from rpcfw._core.interface.kinds import Schema
 from rpcfw._core.interface.versions.comparison import Comparison
@@ -14,8 +14,7 @@ from rpcfw._core.interface.versions.drift import Effect, Fit
 from rpcfw._core.interface.versions.members import Owner
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Refusal:
+class Refusal(NamedTuple):
     """A value that one peer can send but the other rejects, because their versions of a method differ.
 
     Attributes:
@@ -27,8 +26,7 @@ class Refusal:
     value: str = ""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Agreement:
+class Agreement(NamedTuple):
     """The result of comparing a client's and a server's version of a method.
 
     Attributes:

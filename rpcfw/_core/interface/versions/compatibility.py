@@ -191,7 +191,7 @@ def _for_tool(drift: Drift) -> Drift:
     if drift.level != "safe" or drift.kind != "field removed":
         return drift
     text = f"{drift.text}. The MCP tool rejects it from clients that have not listed the tools again"
-    return dataclasses.replace(drift, text=text, at_least="warning")
+    return drift._replace(text=text, at_least="warning")
 
 
 def _parameters(old: list[Schema], new: list[Schema], path: str, comparison: Comparison) -> Iterator[Drift]:

@@ -6,9 +6,8 @@
 
 from __future__ import annotations
 
-import dataclasses
 import enum
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 
 class Fit(enum.IntEnum):
@@ -19,8 +18,7 @@ class Fit(enum.IntEnum):
     ALL = 2
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Effect:
+class Effect(NamedTuple):
     """The effect of a change on messages in one direction.
 
     Attributes:
@@ -39,8 +37,7 @@ FINE: Final = Effect()
 Level = Literal["safe", "warning", "breaking"]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Drift:
+class Drift(NamedTuple):
     """A difference between two versions of an interface.
 
     Attributes:

@@ -6,7 +6,6 @@ compares the types of the members that exist in both versions.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
@@ -23,8 +22,7 @@ class MatchedMembers(NamedTuple):
     added: list[Schema]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Owner:
+class Owner(NamedTuple):
     """The method or class that is being compared between two versions of an interface.
 
     Attributes:
@@ -149,7 +147,7 @@ def _of_presence(old: Schema, new: Schema, owner: Owner, grpc: Level) -> Iterato
         if drift.level == "breaking":
             yield drift
         else:
-            yield dataclasses.replace(drift, text=f"{drift.text}. {grpc_problem}", at_least=grpc)
+            yield drift._replace(text=f"{drift.text}. {grpc_problem}", at_least=grpc)
 
 
 def presence_problem(old: Schema, new: Schema) -> str:

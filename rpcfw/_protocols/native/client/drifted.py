@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 
 from rpcfw._core.codec import Buffer, MessageError, Plan
@@ -42,20 +41,18 @@ class DriftedCodec(MethodCodec):
         return error
 
 
-@dataclasses.dataclass(frozen=True, slots=True, eq=False)
-class _DriftedPlan(Plan):
+class _DriftedPlan(Plan, frozen=True, eq=False):
     """The encoder and decoder of one type, with the values that the server may send but this client rejects."""
 
     refused: Sequence[Refusal] = ()
 
     @classmethod
     def of(cls, plan: Plan, refused: Sequence[Refusal]) -> Plan:
-        return cls(plan.type, plan.encode, plan.decode, plan.decode_small, plan.read, refused)
+        return cls(plan.type, plan.encode, plan.decode, plan.decode_small, plan.read, refused=refused)
 
     def decoding_error(self, error: Exception, data: Buffer) -> MessageError:
         """Return a decoding error that also lists the relevant schema differences between client and server."""
-        # Before Python 3.14, `super()` without arguments fails in a dataclass with `slots=True`.
-        problem = str(Plan.decoding_error(self, error, data))
+        problem = str(super().decoding_error(error, data))
         return MessageError(problem + _differences(self.refused, problem))
 
 

@@ -5,8 +5,9 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
+
+import msgspec
 
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.text.logs import get_logger
@@ -101,12 +102,12 @@ class ServerConnection(ServerRequests):
         offer, answer = Hello.unpack(body), self._table.hello
         self.session.writer.limits = offer.settings
         if offer.compression and self.session.allows_compression:
-            answer = dataclasses.replace(answer, compression=True)
+            answer = msgspec.structs.replace(answer, compression=True)
             # With authentication, requests stay compressed until the caller is accepted, which bounds their memory.
             has_login = any(method.recognizes for method in self.dispatcher.methods.values())
             self.session.start_compression(keeps_compressed=has_login)
         if self._table.has_one_way:
-            answer = dataclasses.replace(answer, one_way_credit=self.allowance.window_bytes)
+            answer = msgspec.structs.replace(answer, one_way_credit=self.allowance.window_bytes)
             self.session.assemblies.promised_bytes = self.allowance.promised_bytes
         self.session.link.write(answer.pack())
         # Calls on references (tunnels) and the server's calls to itself keep working during a graceful shutdown.

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import msgpack
+import msgspec
 import pytest
 
 import rpcfw
@@ -593,10 +594,13 @@ async def test_after_goaway_calls_in_progress_end_and_then_the_client_leaves() -
 async def test_a_description_that_drifted_is_asked_for_once_even_if_it_is_that_of_descriptions() -> None:
     hello = serve(Orders())._connections.table.hello
     services = {
-        name: (version, {m: dataclasses.replace(entry, fingerprint="0" * 16) for m, entry in methods.items()})
+        name: (
+            version,
+            {m: msgspec.structs.replace(entry, fingerprint="0" * 16) for m, entry in methods.items()},
+        )
         for name, (version, methods) in hello.services.items()
     }
-    host = Host(dataclasses.replace(hello, services=services))
+    host = Host(msgspec.structs.replace(hello, services=services))
     call = await host.asked(host.orders().get(1))
     ((kind, _, _, stream, _, body),) = host.heard()
     assert (kind, msgpack.unpackb(body)) == (REQUEST, {"service": "shop.Orders"})
