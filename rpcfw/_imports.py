@@ -3,11 +3,15 @@
 rpcfw imports most of its modules on first use. If that happens in a test that patches `sys.modules`, the end of the
 patch removes them again. A later import would then create a second copy of each class, and break `isinstance`.
 
+A client only imports what it uses, so that a script starts quickly. A server imports the rest before it listens
+(`load_deferred`). What an error path needs is never deferred, because an import fails when descriptors have run out.
+
 Modules in `_RELOADED_PREFIXES` are reloaded with their optional library.
 """
 
 import importlib
 import sys
+from collections.abc import Mapping
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -57,7 +61,7 @@ class ModuleKeeper:
 
     def __init__(self) -> None:
         self._paths: frozenset[str] = frozenset()  # the names that were passed to `keep`
-        self._modules: dict[str, ModuleType] = {}
+        self.modules: dict[str, ModuleType] = {}
 
     def load(self, *paths: str) -> list[ModuleType]:
         """Import and return modules, and keep them."""
@@ -66,11 +70,12 @@ class ModuleKeeper:
         return modules
 
     def keep(self, *paths: str) -> None:
-        """Keep imported modules and the libraries that they use. Public modules call this as their last statement."""
+        """Keep imported modules and the libraries that they use. Public and deferred modules end with this call."""
         if not self._paths.issuperset(paths):
             for name, module in sys.modules.copy().items():
-                if _is_kept(name) and type(module) is ModuleType and module.__spec__:
-                    self._modules[name] = module
+                is_new = self.modules.get(name) is not module
+                if is_new and _is_kept(name) and type(module) is ModuleType and module.__spec__:
+                    self.modules[name] = module
             self._paths = self._paths.union(paths)
             if self not in sys.meta_path:
                 sys.meta_path.insert(0, self)
@@ -78,22 +83,65 @@ class ModuleKeeper:
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Restore the kept modules if they were removed, unless `rpcfw` itself was removed too."""
         are_still_imported = self._paths <= sys.modules.keys()
-        if are_still_imported or sys.modules.get("rpcfw") is not self._modules.get("rpcfw"):
+        if are_still_imported or sys.modules.get("rpcfw") is not self.modules.get("rpcfw"):
             return None
         # Leave `name` itself to `exec_module`. If a module appears in `sys.modules` during `find_spec`, Python uses
         # that module's original spec instead of the one returned here, and runs the module's code again.
-        for other in self._modules.keys() - {name}:
-            sys.modules.setdefault(other, self._modules[other])
+        for other in self.modules.keys() - {name}:
+            sys.modules.setdefault(other, self.modules[other])
         loader: Any = self
         # `target` is only set by `importlib.reload`, which must really run the module.
-        return ModuleSpec(name, loader) if name in self._modules and target is None else None
+        return ModuleSpec(name, loader) if name in self.modules and target is None else None
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Let Python create an empty module."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Replace the empty module with the kept one."""
-        sys.modules[module.__name__] = self._modules[module.__name__]
+        sys.modules[module.__name__] = self.modules[module.__name__]
 
 
 _keeper = ModuleKeeper()
+_deferred: list[str] = []
+
+
+def defer(*paths: str) -> None:
+    """Declare modules that are only imported on first use, so that `load_deferred` finds them."""
+    _deferred.extend(paths)
+
+
+def load_deferred() -> None:
+    """Import all deferred modules, so that a running server has nothing left to import."""
+    for path in _deferred:  # an import can extend the list
+        import_module(path)
+    _keeper.keep(*_deferred)
+
+
+class LazyNames:
+    """The names of a package that are imported on first use. `get` is the package's `__getattr__`.
+
+    Args:
+        namespace: The package's globals.
+        sources: The names that each module provides, separated by spaces.
+    """
+
+    def __init__(self, namespace: dict[str, Any], sources: Mapping[str, str]) -> None:
+        self._namespace = namespace
+        self._paths = {name: path for path, names in sources.items() for name in names.split()}
+        defer(*sources)
+
+    def get(self, name: str) -> Any:
+        """Import a name, and add it to the package. Raises AttributeError if it is unknown."""
+        if name not in self._paths:
+            raise AttributeError(f"module {self._namespace['__name__']!r} has no attribute {name!r}")
+        [module] = _keeper.load(self._paths[name])
+        # Add the other loaded names too. A finalizer may catch `rpcfw.RpcError` at exit, when no import works.
+        for other, path in self._paths.items():
+            loaded = vars(_keeper.modules[path]) if path in _keeper.modules else {}
+            if other in loaded:
+                self._namespace.setdefault(other, loaded[other])  # keeps a name that a test has patched
+        return self._namespace.setdefault(name, getattr(module, name))
+
+    def listing(self) -> list[str]:
+        """Return all names of the package, for its `__dir__`."""
+        return [*{*self._namespace, *self._paths}]

@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 
 import rpcfw
+from rpcfw._imports import _deferred, load_deferred
 from tests.test_layout import MODULES, ROOT
 
 PUBLIC = [name for name in MODULES if "._" not in name]
@@ -31,8 +32,9 @@ def imported_by(nodes):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield from [node.module, *(f"{node.module}.{alias.name}" for alias in node.names)]
-            if node.module == "rpcfw" and node.names[0].name in rpcfw.__all__:
-                yield from FIRST_USE
+            for path, names in LAZY_NAMES.get(node.module, {}).items():
+                if any(alias.name in names.split() for alias in node.names):
+                    yield from lineage(path)
         elif isinstance(node, ast.Try):
             yield from imported_by(node.body)
 
@@ -52,7 +54,8 @@ def lineage(module):
     return [module.rsplit(".", depth)[0] for depth in range(module.count("."), -1, -1)]
 
 
-FIRST_USE = [module for path in rpcfw._SOURCES for module in lineage(path)]
+LAZY_PACKAGES = ["rpcfw", "rpcfw._core.interface", "rpcfw.limiter", "rpcfw.middleware", "rpcfw.registry"]
+LAZY_NAMES = {name: importlib.import_module(name)._SOURCES for name in [*LAZY_PACKAGES, "rpcfw.blocking"]}
 DOCUMENTED = {*PACKAGES, "rpcfw.raft.core", "rpcfw.raft.journal", "rpcfw.raft.machine"}
 
 
@@ -70,7 +73,10 @@ def inversions(importer, names, loaded):
 
 @pytest.mark.slow
 def test_no_import_takes_module_locks_in_an_order_that_can_deadlock():
-    found = {*inversions("rpcfw", FIRST_USE, {"rpcfw"})}
+    found = set()
+    load_deferred()
+    for path in _deferred:
+        found.update(inversions("rpcfw", lineage(path), {"rpcfw"}))
     for name in PUBLIC:
         if name in DOCUMENTED or not any(name in dependencies(package) for package in lineage(name)[:-1]):
             # Python does not wait for the parent packages if another thread is loading them.
@@ -153,6 +159,9 @@ assert not twice, twice
         ("", "import rpcfw.errors", "import rpcfw.errors"),
         ("import resource", "asyncio.run(call(False))", "asyncio.run(call(True))"),
         ("rpcfw.serve", "rpcfw.http", "from rpcfw.http import get"),
+        ("import rpcfw.middleware", "rpcfw.middleware.Hedge", "import rpcfw.middleware.hedge"),
+        ("rpcfw.connect", "rpcfw.connect('static://localhost:1')", "rpcfw.serve; rpcfw.ClusterOptions"),
+        ("rpcfw.connect", "rpcfw.connect('udp://localhost:1')", "rpcfw.serve"),
     ],
 )
 def test_a_first_use_with_patched_modules_loads_no_module_twice(before, inside, after):
@@ -191,6 +200,15 @@ for name in [name for name in sys.modules if name.startswith("rpcfw")]:
 import rpcfw
 assert rpcfw.RpcError is not old
 """)
+
+
+@pytest.mark.parametrize("name", LAZY_PACKAGES)
+def test_type_checkers_see_the_names_that_are_imported_on_first_use(name):
+    block = next(node for node in ast.parse(MODULES[name].read_bytes()).body if isinstance(node, ast.If))
+    imported = {node.module: " ".join(alias.name for alias in node.names) for node in block.body}
+    imported.pop("rpcfw", None)
+    imported.pop("rpcfw.naming", None)
+    assert imported == LAZY_NAMES[name]
 
 
 @pytest.mark.parametrize("name", PACKAGES)

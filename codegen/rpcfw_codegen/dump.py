@@ -36,7 +36,7 @@ from rpcfw._core.interface.declare import spec_of, specs_of
 from rpcfw._core.interface.dependencies import dependencies_of, dependency_of, parameters_of
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import checks_of
-from rpcfw._core.interface.implementation import implemented_class_spec
+from rpcfw._core.interface.implementation.combined import implemented_class_spec
 from rpcfw._core.interface.markers import Guard, Marker, guards_in, is_service
 from rpcfw._core.interface.schema_file import document_of
 from rpcfw._core.interface.spec import ContractMarker

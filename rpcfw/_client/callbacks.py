@@ -1,26 +1,24 @@
 """A client's side of remote references. Its resources are created when a connection first uses a reference.
 
 A client can pass one of its objects to a server by reference, and the server can then call that object back. The client
-therefore needs the parts of a server that run calls: a dispatcher, middleware and executors.
+therefore needs the parts of a server that run calls: a dispatcher, middleware and executors. See `references.py`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rpcfw._core.call import Handler, Middleware, chain
 from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observer import Observer
 from rpcfw._core.text.repeats import log_counts
-from rpcfw._protocols.dispatcher import Dispatcher
-from rpcfw._protocols.dispatcher.gate import Gate
 from rpcfw._protocols.native.client.connector import ClientResources
-from rpcfw._protocols.native.server.limits import Limits
 from rpcfw._protocols.native.session import Session
-from rpcfw._server.executors import Executors
-from rpcfw._server.references.objects import ExportedObjects
-from rpcfw._server.references.table import ConnectionReferences, References
+
+if TYPE_CHECKING:
+    from rpcfw._server.executors import Executors
+    from rpcfw._server.references.table import ConnectionReferences, References
 
 _CLEANUP_TIMEOUT_S = 10.0
 
@@ -61,6 +59,15 @@ class Callbacks:
     def table_for(self, session: Session) -> ConnectionReferences:
         """Create the reference table of a connection."""
         if self.references is None:
+            from rpcfw._client.references import (
+                Dispatcher,
+                Executors,
+                ExportedObjects,
+                Gate,
+                Limits,
+                References,
+            )
+
             options, limits = self._options, Limits()
             dispatcher = Dispatcher(
                 self._budget, options.settings, max_running=limits.max_running, observers=self._observers

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from rpcfw._core.call import Call
-from rpcfw._server.references.proxies import Proxy
 from rpcfw.errors import Code, RpcError
+
+if TYPE_CHECKING:
+    from rpcfw._server.references.proxies import Proxy
 
 T = TypeVar("T")
 _END = object()

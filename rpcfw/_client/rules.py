@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, NamedTuple, Protocol
 
-from rpcfw._client.cluster.peer import offered_by, version_in
+from rpcfw import registry  # it imports `Registration` on first use
+from rpcfw._client.channels import offered_by, version_in
 from rpcfw._core.call import CallRouting, Handler
 from rpcfw._core.checks.arguments import check_object
-from rpcfw.registry import Registration
 
 
 class ClientView(NamedTuple):
@@ -20,9 +20,10 @@ class ClientView(NamedTuple):
     cluster: Any
     sole: Any
 
-    def sole_registration(self, service: str) -> Registration:
+    def sole_registration(self, service: str) -> registry.Registration:
         """Describe the only server."""
-        return Registration(service, self.sole.endpoint, version=version_in(offered_by(self.sole), service))
+        version = version_in(offered_by(self.sole), service)
+        return registry.Registration(service, self.sole.endpoint, version=version)
 
     def survey(self, services: Iterable[str]) -> tuple[dict[str, list[Any]], dict[str, set[str]]]:
         """Describe the known servers, so that rules which match none of them can be reported.

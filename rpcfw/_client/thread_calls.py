@@ -8,7 +8,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
-from rpcfw._protocols.dispatcher.tasks import task_starter
+from rpcfw._core.runtime.tasks import task_starter
 
 T = TypeVar("T")
 

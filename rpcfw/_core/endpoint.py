@@ -18,6 +18,7 @@ from urllib.parse import SplitResult, parse_qsl, quote, urlencode, urlsplit
 from rpcfw._core.text.url_typos import typo_in
 
 SCHEMES = ("tcp", "tls", "unix", "mem", "udp", "grpc", "grpcs")
+DATAGRAM_SCHEME = "udp"
 SECURE_SCHEMES = {"tcp": "tls", "udp": "tls", "unix": "tls", "grpc": "grpcs"}
 """Maps each unencrypted scheme to the one to use for TLS."""
 ENCRYPTION_OPTIONS = ("cert", "ca", "verify_client")
@@ -242,3 +243,8 @@ def without_password(url: str) -> str:
     """Return the URL with passwords replaced by ``***``, for error messages and logs."""
     url = re.sub(r"(://[^:/?#@]*):[^?#]*@", r"\1:***@", url, count=1)
     return re.sub(r"(password=)[^&#]*", r"\1***", url)
+
+
+def has_transport(endpoint: Endpoint, transports: Mapping[str, object]) -> bool:
+    """Return whether `transports` supports an endpoint's URL scheme. Always True for datagram endpoints."""
+    return endpoint.transport.scheme in transports or endpoint.scheme == DATAGRAM_SCHEME

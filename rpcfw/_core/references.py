@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol, Self, TypeAlias, TypeGuard, TypeVar
 
+import rpcfw._core.hints  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.hints.scope import LazySubscript
 from rpcfw.errors import InterfaceError, ReferenceLost, RpcError
 
@@ -32,6 +33,16 @@ class AnyProxy:
     @property
     def __rpcfw_handle__(self) -> Any:
         """The `Handle` of the reference behind this proxy."""
+        raise NotImplementedError
+
+
+class ForwardingProxy(AnyProxy):
+    """A proxy whose methods block, so that the calls of a peer that it was passed to need another way to the owner."""
+
+    __slots__ = ()
+
+    async def __rpcfw_forward__(self, call: Any) -> Any:
+        """Forward a peer's `Call` to the object's owner, and return the result."""
         raise NotImplementedError
 
 

@@ -16,6 +16,7 @@ from typing import Any, Self
 
 import msgspec
 
+import rpcfw._core.codec  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.call import Call, Handler, SendBy, attach_rules, own_deadline_of
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.codec.send.conform import instance_maker

@@ -6,7 +6,6 @@ import re
 from types import MappingProxyType
 from urllib.parse import unquote
 
-import rpcfw.registry  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.naming.interface import DEFAULT_PORT
 from rpcfw.registry.remote import TIMEOUT_S, seconds, split_options

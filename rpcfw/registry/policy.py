@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
-from rpcfw.registry.registration import Registration
+if TYPE_CHECKING:
+    from rpcfw.registry.registration import Registration
 
 
 class Registry(Protocol):

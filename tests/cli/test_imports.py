@@ -1,14 +1,10 @@
 """Pins the modules that `import rpcfw`, `rpcfw --version` and `rpcfw call` load."""
 
-import ast
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
-
-import rpcfw as package
 
 OPTIONAL = re.compile(
     r"(rich|uvloop|numpy|httptools|ngh2|google|jwt|redis|zeroconf|aiohttp|opentelemetry|prometheus_client|rpcfw_codegen"
@@ -42,35 +38,29 @@ def test_import_and_version_load_neither_client_nor_server(code):
 
 
 @pytest.mark.slow
-def test_call_loads_no_other_command(shop):
+def test_call_loads_no_other_command_and_neither_server_nor_cluster(shop):
     modules = loaded(MAIN, "call", shop, "rpcfw.Health.check")
     assert {name for name in modules if name.startswith("rpcfw._cli.commands.")} == {
         "rpcfw._cli.commands.calls"
     }
+    assert not modules & {"rpcfw._client.cluster.cluster", "rpcfw._protocols.dispatcher", "rpcfw._server"}
 
 
 @pytest.mark.slow
-def test_first_public_name_loads_all_others_and_no_optional_feature():
+def test_a_public_name_can_be_patched_before_its_first_use():
     code = """
 import rpcfw
 from unittest import mock
 with mock.patch("rpcfw.connect") as connect:
-    assert {*rpcfw.__all__} - {*vars(rpcfw)} == {"lookup", "naming"}
-    assert not hasattr(rpcfw, "missing") and rpcfw.connect is connect
+    assert rpcfw.serve and not hasattr(rpcfw, "missing") and rpcfw.connect is connect
 assert rpcfw.connect is not connect
 """
     assert "pydantic" not in loaded(code)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("check", ["rpcfw.middleware.Retry", "'Server' in dir(rpcfw)"])
+@pytest.mark.parametrize(
+    "check", ["rpcfw.middleware.Retry", "rpcfw.blocking.connect", "'Server' in dir(rpcfw)"]
+)
 def test_names_and_submodules_are_visible_after_a_bare_import(check):
-    assert "rpcfw._server.server" in loaded(f"import rpcfw; assert {check}")
-
-
-def test_type_checkers_see_the_names_that_are_loaded():
-    tree = ast.parse(Path(package.__file__).read_text())
-    [block] = [node for node in tree.body if isinstance(node, ast.If)]
-    imported = {node.module: " ".join(name.name for name in node.names) for node in block.body}
-    del imported["rpcfw"], imported["rpcfw.naming"]
-    assert imported == package._SOURCES
+    assert "rpcfw._server.server" not in loaded(f"import rpcfw; assert {check}")

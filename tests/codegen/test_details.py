@@ -25,7 +25,7 @@ import rpcfw
 from rpcfw._core.hints.pydantic_versions import is_pydantic_before
 from rpcfw._core.interface import service_schema
 from rpcfw._core.interface.contract import contract_schema
-from rpcfw._core.interface.implementation import implemented_class_spec
+from rpcfw._core.interface.implementation.combined import implemented_class_spec
 from rpcfw._core.interface.rules import CONFIG_KINDS, RULE_NAMES
 from rpcfw.mcp import tool
 from rpcfw_codegen import check

@@ -13,7 +13,8 @@ from rpcfw._core.method_codec import codec_of
 from rpcfw._protocols.dispatcher import ServerContext, gate
 from rpcfw._protocols.dispatcher.connection_set import ConnectionSet
 from rpcfw._protocols.dispatcher.pass_through import access_of
-from rpcfw._protocols.native.failures import pack_failure, unpack_failure
+from rpcfw._protocols.native.failures import unpack_failure
+from rpcfw._protocols.native.server.failures import pack_failure
 from rpcfw.auth import Login
 from rpcfw.errors import REDIRECT_TO
 from tests.support.harness import limits

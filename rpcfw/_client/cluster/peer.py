@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
-from rpcfw._client.channels import Services, channel_to
+from rpcfw._client.channels import Services, channel_to, offered_by
 from rpcfw._client.cluster.events import FIRST_CONNECTION, WITHOUT_OUTAGE, ClusterEvent, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.pacing import RetryPacers
@@ -525,19 +525,6 @@ class Peer:
     def _emit_event(self, kind: EventKind, reason: str) -> None:
         now = asyncio.get_running_loop().time()
         self._on_change(self, ClusterEvent(now, kind, self.address, "", reason))
-
-
-def offered_by(channel: object) -> Mapping[str, Any]:
-    """Return the version and the methods of each service in a native server's handshake."""
-    # A `DatagramChannel` has no `connections`, and a gRPC connection has no `hello`.
-    hellos = (getattr(each, "hello", None) for each in getattr(channel, "connections", ()))
-    return next((hello.services for hello in hellos if hello), {})
-
-
-def version_in(offered: Mapping[str, tuple[str, object]], service: str) -> str:
-    """Return a service's version from the result of `offered_by`, or an empty string if it is not listed."""
-    version, _methods = offered.get(service, ("", None))
-    return version
 
 
 def _alive_at(connection: PooledConnection) -> float:

@@ -13,11 +13,11 @@ from typing import Any
 from rpcfw._core.call import Call
 from rpcfw._core.codec import Encoded
 from rpcfw._core.observers.observation import Observation, exact_clock
+from rpcfw._core.runtime.tasks import HandlerTask, may_nest
 from rpcfw._core.speedups import choice
 from rpcfw._protocols.dispatcher.context import ServerContext
 from rpcfw._protocols.dispatcher.dispatcher import Dispatcher
 from rpcfw._protocols.dispatcher.methods import ServedMethod
-from rpcfw._protocols.dispatcher.tasks import HandlerTask, may_nest
 
 
 def compiled_dispatch(dispatcher: Dispatcher, loop: asyncio.AbstractEventLoop) -> object | None:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from rpcfw._core.interface import implemented_spec, specs_of
-from rpcfw._core.interface.implementation import implemented_class_spec
+from rpcfw._core.interface.implementation.combined import implemented_class_spec
 from rpcfw._protocols.http.protocol import Http
 
 

@@ -35,7 +35,7 @@ from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.metadata import pack_metadata, unpack_metadata
 from rpcfw._core.method_codec import codec_of
-from rpcfw._core.references import REFERENCE_KEY, AnyProxy
+from rpcfw._core.references import REFERENCE_KEY, ForwardingProxy
 from rpcfw._core.reflection import Reflection
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
@@ -57,16 +57,6 @@ logger = get_logger("rpcfw")
 _HOOKS_PER_ITERATION: Final = 64
 _ID_BYTES: Final = len(pack_metadata({REFERENCE_KEY: bytes(8)}))
 """The size of packed metadata that holds only the 64-bit ID of a reference."""
-
-
-class ForwardingProxy(AnyProxy):
-    """A proxy whose methods block, so that the calls of a peer that it was passed to need another way to the owner."""
-
-    __slots__ = ()
-
-    async def __rpcfw_forward__(self, call: Call) -> Any:
-        """Forward a peer's call to the object's owner, and return the result."""
-        raise NotImplementedError
 
 
 @dataclasses.dataclass(eq=False, slots=True)

@@ -18,7 +18,6 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import Any, NamedTuple
 from urllib.parse import SplitResult, parse_qsl, unquote
 
-import rpcfw.registry  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.endpoint import without_password
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger

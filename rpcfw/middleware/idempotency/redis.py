@@ -15,7 +15,6 @@ from collections.abc import AsyncGenerator
 from hashlib import blake2b
 from typing import Any
 
-import rpcfw.registry  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.rng import new_rng

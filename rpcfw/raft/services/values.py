@@ -17,7 +17,6 @@ from typing import Any
 
 import msgspec
 
-import rpcfw.middleware  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.codec import ArgumentsPlan, Encoded, Plan, plan_of_arguments
 from rpcfw._core.codec.common.raw import ARRAY_32, LIST_HEADS, MAP_32, MAP_HEADS, head_bytes, items_of
 from rpcfw._core.hints.shape import REQUIRED

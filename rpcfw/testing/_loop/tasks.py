@@ -11,7 +11,7 @@ import weakref
 from collections.abc import AsyncGenerator, Coroutine, Generator, Iterator
 from typing import Any, TypeVar
 
-from rpcfw._protocols.dispatcher.tasks import HandlerTask
+from rpcfw._core.runtime.tasks import HandlerTask
 from rpcfw.testing._loop.clock import SimHost, context_on, current_host, host_of
 from rpcfw.testing._loop.virtual import VirtualLoop
 
