@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-from benchmarks import compare, cpu_time, figures, machine, model_serving, page, report
+from benchmarks import compare, cpu_time, figures, machine, model_serving, page, report, short_scripts
 from benchmarks.acceptance import criteria
 from benchmarks.catalog import Kind, chosen, entries
 from benchmarks.plan import PUBLISHED_ROUNDS, QUICK_ROUNDS, QUICK_WARM_UP_S, ROUNDS, stages
@@ -133,6 +133,10 @@ def _add_series(results: Results, arguments: argparse.Namespace) -> None:
         cpu_time.measure(results, comparisons, *quick or (PUBLISHED_ROUNDS, cpu_time.SECONDS))
     except SubjectFailed as error:
         results.failures.append(Failure("rpcfw", Kind.OURS, "CPU time", str(error)))
+    try:
+        results.series += short_scripts.measure(QUICK_ROUNDS if arguments.quick else PUBLISHED_ROUNDS)
+    except SubjectFailed as error:
+        results.failures.append(Failure("short scripts", Kind.OURS, "CPU time", str(error)))
 
 
 def _run_further_comparisons(arguments: argparse.Namespace) -> bool:

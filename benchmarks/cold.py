@@ -57,6 +57,8 @@ def started(arguments: Sequence[str]) -> Iterator[tuple[str, int]]:
     finally:
         server.kill()
         server.wait()
+        if server.stdout is not None:
+            server.stdout.close()
 
 
 def cold_start(

@@ -15,7 +15,18 @@ from benchmarks.distance import results as distance
 from benchmarks.plan import PUBLISHED_ROUNDS
 from benchmarks.processes import ROOT
 from benchmarks.report import comparison, heading, series_tables, whole
-from benchmarks.results import PRODUCTION, RPCFW, Cell, Results, Round, Series, load, median_of, metric
+from benchmarks.results import (
+    PRODUCTION,
+    RPCFW,
+    SHORT_SCRIPTS,
+    Cell,
+    Results,
+    Round,
+    Series,
+    load,
+    median_of,
+    metric,
+)
 from benchmarks.subject import Workload
 from benchmarks.tables import Table, measured_on, number, rate, times
 
@@ -155,6 +166,18 @@ def startup(results: Results) -> Table:
     return Table("startup", ["Server", "Process start to first reply"], rows, note)
 
 
+def short_scripts(results: Results) -> Table:
+    """Return a table of the CPU time of whole processes that make one call."""
+    measured = [series for series in results.series if series.table == SHORT_SCRIPTS]
+    rows = []
+    for series in measured:
+        ours, theirs = series.cpu_us(RPCFW), series.cpu_us("grpcio")
+        rows.append([series.title, f"{number(median(ours) / 1e3)} ms", *comparison(ours, theirs)])
+    rounds = min((len(series.rounds[RPCFW]) for series in measured), default=0)
+    columns = ["Script", "CPU time", "Relative to grpcio", "Range"]
+    return Table("short scripts", columns, rows, _measured_on(results, rounds))
+
+
 def with_too_few_rounds(results: Results, *, scripts_only: bool) -> list[str]:
     """Return the subjects of the manual's tables that have too few successful rounds to be published."""
     required = [(Workload.GET_ORDER, 1, name) for name in BLOCKING_CLIENTS]
@@ -178,6 +201,8 @@ def write_script_tables(results: Results, page: Path) -> None:
     for table, subjects in ((blocking_calls(results), BLOCKING_CLIENTS), (startup(results), STARTED_SERVERS)):
         if len(table.rows) == len(subjects):
             text = with_section(text, f"scripts: {table.title}", body(table))
+    if (scripts := short_scripts(results)).rows:
+        text = with_section(text, f"scripts: {scripts.title}", body(scripts))
     page.write_text(text, encoding="utf-8")
 
 

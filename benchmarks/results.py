@@ -21,6 +21,8 @@ FORMAT = 1
 MAX_LATENCIES = 200
 """Number of latencies of a sample that are saved."""
 RPCFW, AWAITED = "rpcfw", "raw uvloop, awaited"
+SHORT_SCRIPTS = "a script that makes one call"
+"""The table of whole processes."""
 PRODUCTION = "production"
 """The table of the production call."""
 Side = Literal["server", "client"]
