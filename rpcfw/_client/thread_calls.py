@@ -13,7 +13,7 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
-from rpcfw._protocols.dispatcher.tasks import task_starter
+from rpcfw._core.runtime.tasks import task_starter
 
 T = TypeVar("T")
 
