@@ -154,18 +154,27 @@ class _ModelKeys:
 
     Attributes:
         extra: The treatment of other keys, as in pydantic: "allow", "ignore" or "forbid".
+        paths: Each `AliasPath`, with the name and the declaration of its field.
     """
 
     def __init__(self, model: Any, *, is_strict: bool) -> None:
         self._model = model
         self._exact: dict[str, _KnownKey] = {}
+        self.paths: list[tuple[AliasPath, str, FieldInfo]] = []
         for name, field in model.__pydantic_fields__.items():
             for alias in paths_of(field):
+                self.paths.append((alias, name, field))
                 first = str(alias.path[0])
                 self._exact.setdefault(first, _KnownKey(first, None))
             if names := names_of(name, field):
                 self._exact |= dict.fromkeys(names, _KnownKey(names[0], field))
         self._folded = {folded(name): known for name, known in self._exact.items()}
+        # `_nested` splits "database.host" if "database" is in this set, unless "database.host" is in the set too.
+        self._nesting_names = {
+            name
+            for name, (_, field) in self._folded.items()
+            if "." in name or _is_table(field and field.annotation)
+        }
 
         # A validator that receives the raw input may accept keys that the model does not declare.
         validators = model.__pydantic_decorators__.model_validators.values()
@@ -187,17 +196,12 @@ class _ModelKeys:
 
     def nesting_names(self, table: dict[str, Any]) -> set[str]:
         """Return the `names` for `_nested`: the fields that are tables, and the dotted keys that must stay flat."""
-        # `_nested` splits "database.host" if "database" is in this set, unless "database.host" is in the set too.
-        names = {
-            name
-            for name, (_, field) in self._folded.items()
-            if "." in name or _is_table(field and field.annotation)
-        }
-        if self._validates_raw_input:
-            # A dotted key that leads to no declared field may be meant for the validator, so it stays as written.
-            flat = [name for name in map(folded, table) if "." in name]
-            names |= {name for name in flat if not types_at(self._model, tuple(name.split(".")))}
-        return names
+        if not self._validates_raw_input:
+            return self._nesting_names
+        # A dotted key that leads to no declared field may be meant for the validator, so it stays as written.
+        flat = [name for name in map(folded, table) if "." in name]
+        undeclared = {name for name in flat if not types_at(self._model, tuple(name.split(".")))}
+        return self._nesting_names | undeclared
 
     def advice(self, parent: Key, written: str, value: object) -> str:
         """Suggest a fix for the unknown key `written` in the table at `parent`."""
@@ -209,6 +213,16 @@ class _ModelKeys:
         if near is not None:
             return f"did you mean {self._folded[near].name}?"
         return f"expected one of {', '.join(self._exact)}"
+
+
+_cached_keys = functools.lru_cache(256)(_ModelKeys)
+
+
+def _keys_of(model: Any, *, is_strict: bool = False) -> _ModelKeys:
+    """Return the keys of a class. They are cached, because they are needed for each line of a .env file."""
+    # The fields of an incomplete class change once pydantic has resolved their annotations.
+    create = _cached_keys if getattr(model, "__pydantic_complete__", False) else _ModelKeys
+    return create(class_of(model), is_strict=is_strict)
 
 
 @dataclasses.dataclass
@@ -295,7 +309,7 @@ class KeyMatcher:
         return str(value) if type(value) is FileValue else value
 
     def _match_model(self, table: dict[str, Any], model: Any, key: Key, hidden: bool) -> dict[str, Any]:
-        keys = _ModelKeys(model, is_strict=self.is_strict)
+        keys = _keys_of(model, is_strict=self.is_strict)
         table = _nested(table, keys.nesting_names(table), self.source, key)
         result: dict[str, Any] = {}
         for written, value in table.items():
@@ -311,16 +325,15 @@ class KeyMatcher:
             if name in result:
                 raise ConfigError(self.source, dotted((*key, written)), f"{name} is set twice; remove one")
             result[name] = matched
-        self._record_secrets_at_paths(result, model)
+        self._record_secrets_at_paths(result, keys)
         return result
 
-    def _record_secrets_at_paths(self, table: dict[str, Any], model: Any) -> None:
+    def _record_secrets_at_paths(self, table: dict[str, Any], keys: _ModelKeys) -> None:
         """Record the secrets that a model reads with an `AliasPath`, whose keys may look harmless."""
-        for name, field in model.__pydantic_fields__.items():
-            for alias in paths_of(field):
-                value = alias.search_dict_for_path(table)
-                if value is not PydanticUndefined and is_secret(name, field):
-                    self.secrets.update(str(leaf) for _, leaf in leaves(value))
+        for alias, name, field in keys.paths:
+            value = alias.search_dict_for_path(table)
+            if value is not PydanticUndefined and is_secret(name, field):
+                self.secrets.update(str(leaf) for _, leaf in leaves(value))
 
     def _keeps_unknown(self, keys: _ModelKeys, parent: Key, written: str, value: object) -> bool:
         """Return whether to pass an unknown key on to the model. Raises ConfigError if the key is forbidden."""
@@ -351,8 +364,8 @@ def types_at(hint: Any, key: Key) -> list[Any]:
             found += types_at(kind.model_fields["root"].annotation, key)
         elif not key or kind is Any:
             found.append(kind)
-        elif at_paths := _types_at_alias_paths(kind, key):
-            found += at_paths
+        elif hasattr(kind, "__pydantic_fields__"):
+            found += _types_in_model(kind, key)
         elif fields := _field_types(kind):
             name = key[0] if key[0] in fields else {folded(each): each for each in fields}.get(folded(key[0]))
             found += types_at(fields[str(name)], key[1:]) if name else []
@@ -365,15 +378,18 @@ def types_at(hint: Any, key: Key) -> list[Any]:
     return found
 
 
-def _types_at_alias_paths(model: Any, key: Key) -> list[Any]:
-    """Return the types at `key` in the fields of a model that have an `AliasPath`."""
+def _types_in_model(model: Any, key: Key) -> list[Any]:
+    """Return the types at `key` in a pydantic model or dataclass. Fields that have an `AliasPath` take precedence."""
+    keys = _keys_of(model)
     found: list[Any] = []
-    for field in getattr(model, "__pydantic_fields__", {}).values():
-        for alias in paths_of(field):
-            depth = len(alias.path)
-            if [*key[:depth]] == alias.path:
-                found += types_at(field.annotation, key[depth:])
-    return found
+    for alias, _, field in keys.paths:
+        depth = len(alias.path)
+        if [*key[:depth]] == alias.path:
+            found += types_at(field.annotation, key[depth:])
+    known = keys.find(str(key[0]))
+    if found or known is None or known.field is None:
+        return found
+    return types_at(known.field.annotation, key[1:])
 
 
 def _mapping_value_type(hint: Any) -> Any:

@@ -11,6 +11,7 @@ import dataclasses
 import functools
 import json
 import re
+import types
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -87,6 +88,7 @@ class ConfigSnapshot(Generic[T]):
         self._section = section.split(".") if section else []
         self._secrets: set[str] = set()
         self._layers: list[Layer] = []
+        self._merged: dict[str, Any] = {}  # the values of the layers so far
         self._placeholders: list[tuple[str, Key]] = []
         # The layer, name and value of each variable that was read from a file, for `_check_variables`.
         self._variables: list[tuple[Layer, str, Variable]] = []
@@ -121,7 +123,8 @@ class ConfigSnapshot(Generic[T]):
     def _check_variables(self) -> None:
         """Report the problems of variables from files, unless a higher layer overrides them."""
         for (name, values), variable, value in self._variables:
-            if any(self._source_of(key) == name for key, _ in leaves(values)):
+            is_suspect = value.is_incomplete or value.is_ambiguous or not value
+            if is_suspect and any(self._source_of(key) == name for key, _ in leaves(values)):
                 _check_variable(name, variable, value)
 
     def _warn_about_placeholders(self) -> None:
@@ -148,7 +151,9 @@ class ConfigSnapshot(Generic[T]):
     def _add(self, name: str, values: dict[str, Any], *, is_strict: bool = True) -> None:
         if values:
             matcher = KeyMatcher(name, self._secrets, self._types_at, is_strict)
-            self._layers.append((name, matcher.match(values, self._model, tuple(self._section))))
+            matched = matcher.match(values, self._model, tuple(self._section))
+            self._layers.append((name, matched))
+            self._merged = merged(self._merged, matched)
 
     def _add_nested_files(self) -> None:
         """Add the saved values of nested settings classes whose files on disk differ from `own_files`.
@@ -199,11 +204,12 @@ class ConfigSnapshot(Generic[T]):
 
     def _value_at(self, path: Sequence[str]) -> Any:
         """Return the value that the layers so far set at a path, or None."""
-        found: Any = functools.reduce(merged, (values for _, values in self._layers), dict[str, Any]())
+        found: Any = self._merged
         for part in path:
             table = found if isinstance(found, dict) else {}
-            by_folded_name = {folded(name): item for name, item in table.items()}
-            found = table.get(part, by_folded_name.get(part))
+            if part not in table:
+                table = {folded(name): item for name, item in table.items()}
+            found = table.get(part)
         return found
 
     def _add_document(self, name: str, document: dict[str, Any]) -> None:
@@ -237,7 +243,7 @@ class ConfigSnapshot(Generic[T]):
         # First let pydantic-settings read it as an environment variable. A file's name may omit the prefix.
         for name in (variable, variable.replace("-", "_")):
             spellings = [name, prefix + name] if is_file else [name]
-            if values := _as_variable(self._model, source, spellings, value):
+            if self._reader and (values := self._reader.read(source, spellings, value)):
                 if is_file:
                     self._secrets.add(str(value))
                 self._add(source, self._respelled(values))
@@ -253,6 +259,10 @@ class ConfigSnapshot(Generic[T]):
             return False
         _, added = self._layers[-1]
         return any(name in self._model.model_fields for name in added)
+
+    @functools.cached_property
+    def _reader(self) -> _VariableReader | None:
+        return _VariableReader(self._model) if issubclass(self._model, settings.BaseSettings) else None
 
     def _path_of_variable(self, variable: str, prefix: str, *, is_file: bool) -> list[str] | None:
         """Split a name such as SHOP_DATABASE__HOST into keys. Returns None if it is not meant as a setting."""
@@ -355,12 +365,11 @@ class ConfigSnapshot(Generic[T]):
         return layers[split:][::-1], layers[:split][::-1]
 
     def _validate(self) -> T:
-        values: dict[str, Any] = functools.reduce(merged, (values for _, values in self._layers), {})
         key: Key = ()
         try:
             with substitutes(self._model, self.own_files) as files:
                 # pydantic-settings takes the substitute paths as the arguments `_env_file` and `_secrets_dir`.
-                return self._model(**values, **{f"_{option}": paths for option, paths in files.items()})
+                return self._model(**self._merged, **{f"_{option}": paths for option, paths in files.items()})
         except ValidationError as error:
             first = error.errors()[0]
             # pydantic adds "[key]" to the location if a dictionary's key is invalid, rather than its value.
@@ -460,6 +469,35 @@ class _ExactEnvironment(settings.EnvSettingsSource):
         return value if decoded is value else json.loads(value, parse_float=parse_float)
 
 
+class _VariableReader:
+    """Reads single variables as pydantic-settings reads the environment, without visiting every field for each."""
+
+    def __init__(self, model: type[settings.BaseSettings]) -> None:
+        self._source = _ExactEnvironment(model)
+        # The name of a variable starts with a name of its field, with or without the prefix.
+        self._fields_by_stem: dict[str, dict[str, FieldInfo]] = {}
+        for name, field in model.model_fields.items():
+            for key in (name, *names_of(name, field), *(alias.path[0] for alias in paths_of(field))):
+                for stem in (key, f"{self._source.env_prefix}{key}"):
+                    self._fields_by_stem.setdefault(folded(stem), {})[name] = field
+        self._longest_stem = max(map(len, self._fields_by_stem), default=0)
+
+    def read(self, name: str, spellings: list[str], value: str) -> dict[str, Any]:
+        """Return the settings that a variable with one of some spellings sets. `name` is that of its file."""
+        fields: dict[str, FieldInfo] = {}
+        for spelling in map(folded, spellings):
+            for end in range(min(len(spelling), self._longest_stem) + 1):
+                fields |= self._fields_by_stem.get(spelling[:end], {})
+        source: Any = self._source
+        # Once it has been created, the source only uses the class to list its fields.
+        source.settings_cls = types.SimpleNamespace(model_fields=fields)
+        options = bool(source.case_sensitive), bool(source.env_ignore_empty), source.env_parse_none_str
+        # A `BinaryValue` keeps its class, so that `KeyMatcher` converts it from hexadecimal to bytes.
+        text = value if isinstance(value, BinaryValue) else str(value)
+        source.env_vars = parse_env_vars(dict.fromkeys(spellings, text), *options)
+        return _evaluate(name, source)
+
+
 def _is_service_link(key: str, value: object) -> bool:
     return bool(_SERVICE_LINK.match(f"{folded(key)}={value}") and _CLUSTER_URL.fullmatch(str(value)))
 
@@ -472,11 +510,25 @@ def _settings_classes(model: Any, *parents: type) -> Iterator[tuple[list[str], t
     """Yield the key and class of each pydantic-settings class in a model, starting with the model itself."""
     if hasattr(model, "settings_customise_sources"):
         yield [], model
-    if model in parents:  # a recursive model
+    # The first test is for a recursive model. Without the second, a shared model is searched once for each path to it.
+    if model in parents or not _has_nested_settings(model):
         return
     for name, field in getattr(model, "__pydantic_fields__", {}).items():
         for path, inner in _settings_classes(unwrapped(field.annotation), model, *parents):
             yield [_preferred_key(name, field), *path], inner
+
+
+def _has_nested_settings(model: Any) -> bool:
+    """Return whether any field of a model or of its nested models is a pydantic-settings class."""
+    models = [model]
+    for each in models:
+        for field in getattr(each, "__pydantic_fields__", {}).values():
+            inner = unwrapped(field.annotation)
+            if hasattr(inner, "settings_customise_sources"):
+                return True
+            if hasattr(inner, "__pydantic_fields__") and inner not in models:
+                models.append(inner)
+    return False
 
 
 def _preferred_key(name: str, field: FieldInfo) -> str:
@@ -502,18 +554,6 @@ def _prefixed_keys(model: type[BaseModel], prefix: str) -> set[str]:
 def _has_free_keys(kind: Any) -> bool:
     """Return whether a type accepts any string as a key, so that a hyphen in a key may be intended."""
     return kind in (Any, dict) or (class_of(kind) in (dict, Mapping) and parts_of(kind)[:1] == (str,))
-
-
-def _as_variable(model: Any, source: str, spellings: list[str], value: str) -> dict[str, Any]:
-    """Return the settings that an environment variable with one of these names would set."""
-    if not issubclass(model, settings.BaseSettings):
-        return {}
-    reader = _ExactEnvironment(model)
-    options = bool(reader.case_sensitive), bool(reader.env_ignore_empty), reader.env_parse_none_str
-    # A `BinaryValue` keeps its class, so that `KeyMatcher` converts it from hexadecimal to bytes.
-    text = value if isinstance(value, BinaryValue) else str(value)
-    reader.env_vars = parse_env_vars(dict.fromkeys(spellings, text), *options)
-    return _evaluate(source, reader)
 
 
 def _check_variable(source: str, name: str, value: Variable) -> None:
