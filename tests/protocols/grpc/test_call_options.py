@@ -22,6 +22,7 @@ from rpcfw.transport import default_transports
 from tests.protocols.grpc.raw import OK, RESPONSE, framed, scripted
 from tests.protocols.grpc.service import Lab, Row, error_of, listed, served
 from tests.support.virtual_time import now, virtual_time
+from tests.support.work import Work
 
 PAIRS = [("tag", "a, b"), ("id-bin", b"\xff,"), ("tag", "c"), ("id-bin", b""), ("id-bin", b"z")]
 VALUES = [["a, b", "c"], [b"\xff,", b"", b"z"], []]
@@ -169,6 +170,37 @@ async def test_repeated_values_are_propagated_unless_middleware_replaces_them(ur
     ):
         stub = rpcfw.with_options(client.stub(Lab), metadata=[("role", "admin"), ("tag", "a"), ("tag", "b")])
         assert await stub.act() == "[['guest'], ['a', 'b']]"
+
+
+@both_protocols
+@virtual_time
+async def test_reading_each_key_of_the_metadata_is_linear(url):
+    async def action():
+        names = [name for name in rpcfw.current_call().metadata if name.startswith("key")]
+        with Work() as work:
+            values = [metadata_values(name) for name in names]
+        assert values == [["a", name] for name in names]
+        return str(work.calls)
+
+    async def calls(count):
+        pairs = [(f"key{n}", value) for n in range(count) for value in ("a", f"key{n}")]
+        return int(await rpcfw.with_options(client.stub(Lab), metadata=pairs).act())
+
+    async with served(action) as setup, rpcfw.connect(url, transports=setup.transports) as client:
+        assert await calls(40) < 5 * await calls(10)
+
+
+@both_protocols
+@virtual_time
+async def test_the_values_of_one_call_are_not_returned_for_the_next(url):
+    async def action():
+        metadata_values("tag").append("changed")
+        return repr(metadata_values("tag"))
+
+    async with served(action) as setup, rpcfw.connect(url, transports=setup.transports) as client:
+        for tags in (["a", "b"], ["a, b"], []):
+            stub = rpcfw.with_options(client.stub(Lab), metadata=[("tag", tag) for tag in tags])
+            assert await stub.act() == repr(tags)
 
 
 @pytest.mark.both_loops(uvloop="scenarios")
