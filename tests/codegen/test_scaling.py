@@ -1,7 +1,6 @@
 """The work of `rpcfw gen --from-proto` grows in proportion to its input, and a server parses a lock file once."""
 
 import ast
-import cProfile
 import difflib
 from pathlib import Path
 from unittest import mock
@@ -12,9 +11,10 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 import rpcfw
 import rpcfw.grpc
 from rpcfw._protocols.protobuf.lock import Lock
-from rpcfw_codegen import GeneratedFile, generate_proto, write
+from rpcfw_codegen import GeneratedFile, generate_from_proto, generate_proto, write
 from rpcfw_codegen.proto.leftovers import PACKAGE_TEXT, leftover_modules
 from rpcfw_codegen.proto.modules import python_modules
+from tests.support.work import Work
 
 
 def proto(name="shop.proto", **definitions):
@@ -51,9 +51,9 @@ def many_files(count):
 
 
 def calls_of(function, *arguments):
-    profile = cProfile.Profile()
-    profile.runcall(function, *arguments)
-    return sum(entry.callcount for entry in profile.getstats())
+    with Work() as work:
+        function(*arguments)
+    return work.calls
 
 
 @pytest.mark.parametrize(
@@ -66,6 +66,83 @@ def test_generating_modules_is_linear(files_of):
 
     calls(1)  # compiles regular expressions
     assert calls(200) < 5 * calls(50)
+
+
+def files_that_import(count):
+    """Return files that each use the messages of the two files before them."""
+    files = []
+    for n in range(count):
+        used = range(max(0, n - 2), n)
+        messages = [message(f"M{n}", [f".M{each}" for each in used])]
+        files.append(
+            proto(f"f{n}.proto", dependency=[f"f{each}.proto" for each in used], message_type=messages)
+        )
+    return files
+
+
+def test_the_size_of_modules_that_import_each_other_is_linear():
+    def size(count):
+        files = files_that_import(count)
+        texts, _ = python_modules(files, [file.name for file in files], {})
+        return sum(map(len, texts.values()))
+
+    assert size(200) < 5 * size(50)
+
+
+def test_finding_the_descriptors_of_shared_imports_is_linear(project):
+    def calls(count):
+        files = files_that_import(count)
+        for path, text in python_modules(files, [files[-1].name], {})[0].items():
+            project.module(f"api{count}/{path}", text, head="")
+        value = getattr(project.load(f"api{count}.f{count - 1}"), f"M{count - 1}")()
+        return calls_of(rpcfw.grpc.serialize, value)
+
+    calls(3)
+    assert calls(24) < 3 * calls(12)
+
+
+PROTOS = {
+    "color": "enum Color { RED = 0; BLUE = 1; }",
+    "price": 'import "color.proto"; message Price { int32 cents = 1; Color color = 2; }',
+    "all": 'import public "price.proto";',
+    "unused": 'import "color.proto"; message Unused { Color color = 1; }',
+    "shop": """
+        import "all.proto"; import "unused.proto"; import "google/protobuf/source_context.proto";
+        message Item { Price price = 1; google.protobuf.SourceContext source = 2; }
+        service Shop { rpc Echo(Item) returns (Item); }
+    """,
+}
+
+
+def generate_shop(project, *names, **changed):
+    for name, text in (PROTOS | changed).items():
+        (project.root / f"{name}.proto").write_text(f'syntax = "proto3"; {text}')
+    write(generate_from_proto([project.root / f"{name}.proto" for name in names], project.root / "api")[0])
+    return project.load("api.shop"), project.loaded("api.price")
+
+
+@pytest.mark.slow
+async def test_a_service_finds_its_public_unused_and_built_in_imports(project):
+    shop, price = generate_shop(project, "shop")
+
+    class Shop(shop.Shop):
+        async def echo(self, request):
+            return request
+
+    item = shop.Item(price=price.Price(cents=5, color=project.loaded("api.color").Color.BLUE))
+    async with (
+        rpcfw.serve(Shop(), protocols=[rpcfw.grpc.Grpc()]) as server,
+        rpcfw.connect(f"grpc://127.0.0.1:{server.endpoint.port}") as client,
+    ):
+        assert await client.stub(shop.Shop).echo(item) == item
+
+
+@pytest.mark.slow
+def test_a_module_follows_an_import_that_was_generated_again(project):
+    shop, price = generate_shop(project, "shop")
+    assert rpcfw.grpc.serialize(shop.Item(price=price.Price(cents=5))) == b"\x0a\x02\x08\x05"
+    shop, price = generate_shop(project, "price", price="message Price { int32 cents = 1; int32 tax = 3; }")
+    assert rpcfw.grpc.serialize(shop.Item(price=price.Price(tax=5))) == b"\x0a\x02\x18\x05"
 
 
 def test_replacing_many_packages_is_linear(tmp_path):

@@ -108,18 +108,9 @@ class _Module:
         blocks += self._error_functions()
         services = [self._service(each) for each in file.services_by_name.values() if each.methods]
         blocks.append([f"{alias} = {name}" for name, alias in sorted(self._hidden.items())])
-        if services or self._bound:
+        if services or self._bound or file.enum_types_by_name:
             self._imports.add("rpcfw.grpc")
-            data = self._descriptors()
-            lines = [data[start : start + _BASE64_WIDTH] for start in range(0, len(data), _BASE64_WIDTH)]
-            marker = [
-                "_DESCRIPTORS = rpcfw.grpc.ProtoDescriptors(",
-                *(f'    "{line}"' for line in lines),
-                ")",
-            ]
-            if self._bound:
-                marker += ["_DESCRIPTORS.bind(", "    {", *self._bound, "    }", ")"]
-            blocks += [marker, *services]
+            blocks += [self._marker(), *services]
         made = f"Made by `rpcfw gen --from-proto {file.name}`."
         comments = [f"# Source folder: {source_folder}"] if source_folder else []
         head = [
@@ -144,12 +135,28 @@ class _Module:
             imported.add_alias(".".join(["here", *package]), module, alias)
         return imported.imports(SourceLayout(_WIDTH))
 
+    def _marker(self) -> list[str]:
+        """Return the lines that define `_DESCRIPTORS`, and bind the classes to it."""
+        data = self._descriptors()
+        lines = [
+            f'    "{data[start : start + _BASE64_WIDTH]}"' for start in range(0, len(data), _BASE64_WIDTH)
+        ]
+        if modules := [alias for name, alias in sorted(self.used.items()) if name not in BUILT_IN]:
+            lines[-1] += ","
+            lines += ["    imports=[", *(f"        {alias}," for alias in modules), "    ],"]
+        lines = ["_DESCRIPTORS = rpcfw.grpc.ProtoDescriptors(", *lines, ")"]
+        if self._bound:
+            lines += ["_DESCRIPTORS.bind(", "    {", *self._bound, "    }", ")"]
+        return lines
+
     def _descriptors(self) -> str:
-        """Return the file and its imports without comments, as base64."""
+        """Return the file and its imports without comments, as base64. The modules in `used` have their own files."""
         needed = {self._file.name}
         pending = [self._file.name]
         while pending:
-            imported = set(self._protos[pending.pop()].file.dependency).difference(needed, BUILT_IN)
+            imported = set(self._protos[pending.pop()].file.dependency).difference(
+                needed, BUILT_IN, self.used
+            )
             needed |= imported
             pending += imported
         files = FileDescriptorSet(file=[each.file for each in sorted(self._protos[name] for name in needed)])

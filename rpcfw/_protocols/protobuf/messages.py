@@ -5,7 +5,8 @@ from __future__ import annotations
 import dataclasses
 import enum
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from types import ModuleType
 from typing import Any, Final, Self
 
 from rpcfw._core.custom_types.message_pools import GENERATED
@@ -34,10 +35,13 @@ class ProtoDescriptors(ContractMarker):
     """Binds a generated service to the descriptors of its .proto file, which define the wire format.
 
     Attributes:
-        data: A `FileDescriptorSet` in base64, with the file and all imports that are not part of protobuf.
+        data: A `FileDescriptorSet` in base64, with the file and those imports that are neither part of protobuf nor
+            in `imports`.
+        imports: The generated modules whose types the file uses.
     """
 
     data: str = dataclasses.field(repr=False)
+    imports: Sequence[ModuleType] = dataclasses.field(default=(), repr=False, compare=False)
     _is_enforced = True  # this marker changes how a method is served, instead of only holding data
 
     def bind(self, classes: Mapping[str, type]) -> None:
@@ -48,7 +52,18 @@ class ProtoDescriptors(ContractMarker):
     def _find(self, name: str) -> Any:
         # Imported on demand, because it needs protobuf.
         descriptors = import_module("rpcfw._protocols.protobuf.descriptors")
-        return descriptors._embedded(self.data).FindMessageTypeByName(name)
+        return descriptors._embedded(self._file_sets()).FindMessageTypeByName(name)
+
+    def _file_sets(self) -> tuple[str, ...]:
+        """Return the `data` of this module, followed by that of each direct or indirect import."""
+        sets = {self.data: None}
+        pending = [*self.imports]
+        while pending:
+            marker: ProtoDescriptors = vars(pending.pop())["_DESCRIPTORS"]
+            if marker.data not in sets:
+                sets[marker.data] = None
+                pending += marker.imports
+        return tuple(sets)
 
     def _contract(self, _: MethodSpec) -> Schema:
         """Return this marker's entry in schema files, which says that a .proto file assigns the field numbers."""
