@@ -18,6 +18,8 @@ _STRUCTURE_KEYWORDS: Final = ("items", "prefixItems", "additionalProperties", "a
 _CONSTRAINT_KEYWORDS: Final = ("propertyNames", "contentSchema", "contains", "not", "if", "then", "else")
 _PLAIN_KEYWORDS: Final = ("$ref", "type", "const", "enum", "title", "description", "contentEncoding")
 _PORTABLE_KEYWORDS: Final = (*_PLAIN_KEYWORDS, *_STRUCTURE_KEYWORDS, "$defs", "properties")
+_MAX_EXTRA_COPIES: Final = 500
+"""The number of repeated definitions above which a schema keeps its references."""
 
 
 def input_schema(parameters: Sequence[Parameter], docstring: str) -> Json:
@@ -77,11 +79,18 @@ def _resolved(schemas: Schemas, root: Json) -> Json:
 
 
 def _inlined(root: Json) -> Json:
-    """Replace references with their definitions, because several clients drop ``$defs``. Recursive types remain."""
+    """Replace references with their definitions, because several clients drop ``$defs``.
+
+    Recursive types remain. So do all types if shared ones would be copied too often, which can be exponential.
+    """
     root = dict(root)
     definitions: Json = root.pop("$defs")
-    recursive = _recursive_names(definitions)
-    replacements = {_DEFINITIONS + name: each for name, each in definitions.items() if name not in recursive}
+    references = {name: _referenced_names(schema) for name, schema in definitions.items()}
+    kept = _recursive_names(references)
+    used = [*_referenced_names(root), *(each for name in kept for each in references.pop(name))]
+    if _has_too_many_copies(used, references):
+        kept = list(definitions)
+    replacements = {_DEFINITIONS + name: definitions[name] for name in definitions.keys() - kept}
 
     def inline(schema: Json) -> Json:
         own = _map_subschemas(schema, inline)
@@ -91,28 +100,40 @@ def _inlined(root: Json) -> Json:
         definition = replacements[own.pop("$ref")]
         return inline(definition) | own
 
-    if recursive:
-        root["$defs"] = {name: definitions[name] for name in recursive}
+    if kept:
+        root["$defs"] = {name: definitions[name] for name in kept}
     return inline(root)
 
 
-def _recursive_names(definitions: Json) -> list[str]:
+def _has_too_many_copies(used: list[str], references: dict[str, list[str]]) -> bool:
+    """Return whether replacing the names in `used` exceeds the limit. Only the keys of `references` are replaced."""
+    pending = list(used)
+    copies = 0
+    while pending and copies <= len(references) + _MAX_EXTRA_COPIES:
+        name = pending.pop()
+        if name in references:
+            copies += 1
+            pending += references[name]
+    return copies > len(references) + _MAX_EXTRA_COPIES
+
+
+def _recursive_names(references: dict[str, list[str]]) -> list[str]:
     """Return the definitions that refer to themselves, directly or through others."""
-    reachable = {name: _referenced_names(schema) for name, schema in definitions.items()}
+    reachable = {name: set(names) for name, names in references.items()}
     for step, further in reachable.items():  # Warshall's transitive closure
         for names in reachable.values():
             if step in names:
                 names.update(further)
-    return [name for name in definitions if name in reachable[name]]
+    return [name for name in references if name in reachable[name]]
 
 
-def _referenced_names(root: Json) -> set[str]:
-    """Return the names of the definitions that a schema or its subschemas refer to."""
-    names: set[str] = set()
+def _referenced_names(root: Json) -> list[str]:
+    """Return the names of the definitions that a schema or its subschemas refer to, once for each reference."""
+    names: list[str] = []
 
     def collect(schema: Json) -> Json:
         if "$ref" in schema:
-            names.add(schema["$ref"].removeprefix(_DEFINITIONS))
+            names.append(schema["$ref"].removeprefix(_DEFINITIONS))
         return _map_subschemas(schema, collect)
 
     collect(root)

@@ -157,6 +157,26 @@ async def test_schemas_have_no_references():
         assert not is_valid({"items": [{"kind": "tea", "default": "huge"}]})
 
 
+@pytest.mark.parametrize(("count", "has_references"), [(6, False), (20, True)])
+async def test_types_that_would_be_copied_too_often_keep_their_definitions(count, has_references):
+    classes = []
+    for number in range(count):
+        fields = [(cls.__name__.lower(), cls | None, None) for cls in classes[-2:]]
+        classes.append(dataclasses.make_dataclass(f"Part{number}", [("id", int, 0), *fields]))
+
+    async def save(self, part: classes[-1]) -> classes[-1]: ...
+
+    listed = await described(save)
+    assert len(json.dumps(listed)) < 2000 * count
+    assert ("$ref" in json.dumps(listed)) == has_references
+    assert listed["outputSchema"]["type"] == "object"
+    for schema in (listed["inputSchema"], listed["outputSchema"]):
+        is_valid = jsonschema.Draft202012Validator(schema).is_valid
+        for identifier in (1, "one"):
+            part = {f"part{count - 2}": {"id": identifier}}
+            assert is_valid({"part": part} if schema is listed["inputSchema"] else part) == (identifier == 1)
+
+
 async def test_only_recursive_types_keep_their_definitions():
     async def tidy(self, below: list[Shelf]) -> Shelf: ...
 
