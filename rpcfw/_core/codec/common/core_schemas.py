@@ -22,6 +22,8 @@ Schema = dict[str, Any]
 # "strict_schema" describes the same value as the "lax_schema" next to it, which is searched.
 _UNSEARCHED_KEYS = ("config", "metadata", "serialization", "default", "strict_schema")
 """The keys of a core schema that `nested_schemas` does not search."""
+_NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "members")
+"""The keys of a core schema whose values a copy keeps as they are."""
 
 
 @per_node
@@ -74,22 +76,79 @@ def serializing_type(node: Node, *, is_json: bool) -> Node:
 
 
 def nested_schemas(schema: object) -> Iterator[Schema]:
-    """Yield a core schema and every schema nested in it."""
+    """Yield a core schema and every schema nested in it. A schema that is used in several places is yielded once."""
+    seen: set[int] = set()
     pending = [schema]
     while pending:
         part = pending.pop()
         if isinstance(part, list | tuple):
             pending += reversed(part)
-        elif isinstance(part, dict) and isinstance(part.get("type"), str):
+        elif not isinstance(part, dict) or id(part) in seen:
+            continue
+        elif isinstance(part.get("type"), str):
+            seen.add(id(part))
             yield part
             pending += [inner for key, inner in reversed(part.items()) if key not in _UNSEARCHED_KEYS]
-        elif isinstance(part, dict):  # it maps names of fields to schemas
+        else:  # it maps names of fields to schemas
             pending += reversed(part.values())
+
+
+class SchemaCopier:
+    """Copies a core schema. A subclass changes each copy in `_adjusted`.
+
+    pydantic puts the same schema in each field that uses a class, so the number of paths to a class can be exponential.
+    Each class is therefore copied once, and that copy is shared in the same way.
+
+    Attributes:
+        total: A sum that `_adjusted` may add to. It includes the share of a class once for each path to the class.
+    """
+
+    def __init__(self) -> None:
+        self.total = 0
+        self._classes: dict[int, tuple[Schema, int]] = {}
+
+    def copy(self, part: object, config: Schema) -> Any:
+        """Return the copy of a schema, or of a collection of schemas. `config` is that of the enclosing class."""
+        if type(part) is list or type(part) is tuple:
+            return type(part)(self.copy(each, config) for each in part)
+        if not isinstance(part, dict):
+            return part
+        if not isinstance(part.get("type"), str):  # it maps names or tags to schemas
+            return {key: self.copy(each, config) for key, each in part.items()}
+        if id(part) in self._classes:
+            copy, share = self._classes[id(part)]
+            self.total += share
+            return copy
+        if self._keeps(part):
+            return part
+        before = self.total
+        config = part.get("config", config)
+        copy = dict(part)
+        for key, inner in part.items():
+            if key not in _NOT_SCHEMAS:
+                copy[key] = self.copy(inner, config)
+        copy = self._adjusted(copy, config, self.total - before)
+        if "config" in part:  # the copy of any other schema depends on the enclosing class
+            self._classes[id(part)] = copy, self.total - before
+        return copy
+
+    def _keeps(self, schema: Schema) -> bool:
+        """Return whether to use a schema as it is, instead of a copy."""
+        return False
+
+    def _adjusted(self, copy: Schema, config: Schema, share: int) -> Schema:
+        """Change the copy of one schema, whose parts have already been copied and have added `share` to `total`."""
+        raise NotImplementedError
 
 
 def definitions_in(schema: Schema) -> dict[str, Schema]:
     """Return the parts of a core schema that other parts can refer to, by name."""
     return {part["ref"]: part for part in nested_schemas(schema) if "ref" in part}
+
+
+def may_be_recursive(schema: object) -> bool:
+    """Return whether a core schema refers to a definition."""
+    return any(part["type"] == "definition-ref" for part in nested_schemas(schema))
 
 
 def member_schemas(union: Schema) -> list[Schema]:

@@ -9,14 +9,14 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from rpcfw._core.codec.common.core_schemas import nested_schemas
+from rpcfw._core.codec.common.core_schemas import Schema, SchemaCopier, nested_schemas
 from rpcfw._core.hints.pydantic_versions import is_pydantic_before
 
 if TYPE_CHECKING:
     from pydantic_core import CoreConfig, SchemaValidator
 
-NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "members")
-"""The keys of a core schema whose values a copy keeps as they are."""
+_MAX_INLINE_SCHEMAS = 200
+"""The number of nested schemas above which a class is built only once. A reference to it costs a little time."""
 _FLAG_LOCK = threading.RLock()
 """Keeps one thread from restoring a flag that `build_validator` still needs in another."""
 
@@ -25,6 +25,7 @@ def build_validator(schema: Any, config: CoreConfig | None) -> SchemaValidator:
     """Build a validator from all of a schema. By default, pydantic reuses the original validator of each class."""
     from pydantic_core import SchemaValidator
 
+    schema = _LargeClasses().moved_to_definitions(schema)
     if not is_pydantic_before(2, 13):
         return SchemaValidator(schema, config, _use_prebuilt=False)
     # pydantic 2.12 lacks that argument, but only reuses a validator if the class's flag is exactly True. Its Python
@@ -60,7 +61,7 @@ def keeping_names(validate: Callable[..., Any]) -> Callable[..., Any]:
         settings: CoreConfig = {"validate_by_name": True}
         if by_alias is not None:
             settings["validate_by_alias"] = by_alias
-        return build_validator(_configured(schema, settings), config)
+        return build_validator(_Configured(settings).copy(schema, {}), config)
 
     def validate_with_names(value: object, **options: Any) -> object:
         if not options.get("by_name"):
@@ -70,15 +71,40 @@ def keeping_names(validate: Callable[..., Any]) -> Callable[..., Any]:
     return validate_with_names
 
 
-def _configured(schema: object, settings: CoreConfig) -> Any:
-    """Return a copy of a core schema with some settings added to the config of each class."""
-    if type(schema) is list or type(schema) is tuple:
-        return type(schema)(_configured(part, settings) for part in schema)
-    if not isinstance(schema, dict):
-        return schema
-    if not isinstance(schema.get("type"), str):  # it maps names or tags to schemas
-        return {key: _configured(part, settings) for key, part in schema.items()}
-    copy = {key: part if key in NOT_SCHEMAS else _configured(part, settings) for key, part in schema.items()}
-    if "config" in copy:
-        copy["config"] = copy["config"] | settings
-    return copy
+class _Configured(SchemaCopier):
+    """Adds some settings to the config of each class."""
+
+    def __init__(self, settings: CoreConfig) -> None:
+        super().__init__()
+        self._settings = settings
+
+    def _adjusted(self, copy: Schema, config: Schema, share: int) -> Schema:
+        if "config" in copy:
+            copy["config"] = config | self._settings
+        return copy
+
+
+class _LargeClasses(SchemaCopier):
+    """Replaces large classes with references, because pydantic builds any other schema once for each path to it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._definitions: list[Schema] = []
+
+    def moved_to_definitions(self, schema: Schema) -> Schema:
+        """Return an equivalent schema in which the large classes are definitions."""
+        copy = self.copy(schema, {})
+        if not self._definitions:
+            return schema
+        return {"type": "definitions", "schema": copy, "definitions": self._definitions}
+
+    def _adjusted(self, copy: Schema, config: Schema, share: int) -> Schema:
+        self.total += 1
+        if "config" not in copy or share <= _MAX_INLINE_SCHEMAS:
+            return copy
+        self.total -= share
+        # The class may be a definition already, and other schemas refer to it by that name.
+        outer = {"ref": copy["ref"]} if "ref" in copy else {}
+        copy["ref"] = f"rpcfw:{id(copy)}"
+        self._definitions.append(copy)
+        return {"type": "definition-ref", "schema_ref": copy["ref"], **outer}

@@ -28,15 +28,17 @@ from typing import TYPE_CHECKING, Any
 
 from rpcfw._core.codec.common.core_schemas import (
     Schema,
+    SchemaCopier,
     adapter_of,
     definitions_in,
     field_schemas,
     first_path,
+    may_be_recursive,
     member_schemas,
     nested_schemas,
 )
 from rpcfw._core.codec.common.functions import Convert
-from rpcfw._core.codec.common.validators import NOT_SCHEMAS, build_validator, keeping_names
+from rpcfw._core.codec.common.validators import build_validator, keeping_names
 from rpcfw._core.hints.shape import is_pydantic_dataclass
 from rpcfw._core.tree import Node, per_node
 
@@ -205,7 +207,7 @@ def _reported_path(name: str, field: Schema, config: Schema) -> tuple[str | int,
     return tuple(first_path(path))
 
 
-class _SchemaCopy:
+class _SchemaCopy(SchemaCopier):
     """A copy of a validator's core schema. The original schema and its classes are not modified.
 
     Attributes:
@@ -225,6 +227,7 @@ class _SchemaCopy:
     ) -> None:
         from pydantic_core import SchemaValidator
 
+        super().__init__()
         self.is_copyable = self.limits_all_errors = False
         self.most_missing = self.most_members = 0
         self._validator: Any = adapter.validator
@@ -246,9 +249,9 @@ class _SchemaCopy:
         shared = [self._resolved(each) for each in schema.get("definitions", ())]
         if all("config" in each for each in shared) or all(each == configs[0] for each in configs):
             self.is_copyable = self.limits_all_errors = True
-            self._schema = self._copied(schema, self._config or {})
-            if _may_be_recursive(shared):
-                self.most_missing *= _MAX_NESTED_RECORDS
+            self._has_references = may_be_recursive(schema)
+            self._schema = self.copy(schema, self._config or {})
+            self.most_missing = self.total * (_MAX_NESTED_RECORDS if may_be_recursive(shared) else 1)
 
     def build(self) -> SchemaValidator:
         """Return a validator for the copy, or the original validator if they would be the same."""
@@ -258,29 +261,17 @@ class _SchemaCopy:
         validator: SchemaValidator = self._validator
         return validator
 
-    def _copied(self, schema: object, config: Schema) -> Any:
-        if type(schema) is list or type(schema) is tuple:
-            return type(schema)(self._copied(part, config) for part in schema)
-        if not isinstance(schema, dict):
-            return schema
-        if not isinstance(kind := schema.get("type"), str):  # it maps names or tags to schemas
-            return {key: self._copied(part, config) for key, part in schema.items()}
+    def _keeps(self, schema: Schema) -> bool:
         # A user's wrap validator may need all errors.
-        if kind == "function-wrap" and not _is_built_into_pydantic(schema):
+        if schema["type"] == "function-wrap" and not _is_built_into_pydantic(schema):
             self.limits_all_errors = False
-            return schema
+            return True
         if schema.get("custom_init"):  # for a dict, the model's own validator runs instead of the copy
             self.limits_all_errors = False
-            if not self._guard:
-                return schema
-        config = schema.get("config", config)
-        copy = {
-            key: part if key in NOT_SCHEMAS else self._copied(part, config) for key, part in schema.items()
-        }
-        return self._adjusted(copy, config)
+            return not self._guard
+        return False
 
-    def _adjusted(self, copy: Schema, config: Schema) -> Schema:
-        """Change the copy of one schema, whose parts have already been copied."""
+    def _adjusted(self, copy: Schema, config: Schema, share: int) -> Schema:
         kind = copy["type"]
         if kind in _COLLECTIONS:
             copy["fail_fast"] = True
@@ -306,7 +297,7 @@ class _SchemaCopy:
         for name, field in field_schemas(record).items():
             is_required = field.get("required", record.get("total", True)) and field.get("init", True)
             if is_required and field["schema"]["type"] != "default":
-                self.most_missing += 1
+                self.total += 1
                 if self._is_large_json:
                     self._add_failing_default(field, _Missing(name, _reported_path(name, field, config)))
 
@@ -351,7 +342,7 @@ class _SchemaCopy:
     def _tagged(self, union: Schema) -> Schema:
         """Return a union that selects its model by a Literal field, if trying each member could be exponential."""
         choices = member_schemas(union)
-        if not self._has_recursive_alternatives(choices):
+        if not (self._has_references and self._has_recursive_alternatives(choices)):
             return union
         models = [each for each in choices if self._resolved(each)["type"] == "model"]
         others = [each for each in choices if self._resolved(each)["type"] != "model"]
@@ -376,7 +367,7 @@ class _SchemaCopy:
 
     def _has_recursive_alternatives(self, members: list[Schema]) -> bool:
         """Return whether several members of a union are classes or validator functions that may be recursive."""
-        nested = [self._resolved(each) for each in members if _may_be_recursive(each)]
+        nested = [self._resolved(each) for each in members if may_be_recursive(each)]
         return sum("cls" in each or "function" in each for each in nested) > 1
 
     def _common_tag(self, models: list[Schema]) -> _Tag | None:
@@ -435,10 +426,6 @@ class _Tag:
             return _ANY_MEMBER
 
         return member_of
-
-
-def _may_be_recursive(schema: object) -> bool:
-    return any(part["type"] == "definition-ref" for part in nested_schemas(schema))
 
 
 def _is_built_into_pydantic(schema: Schema) -> bool:

@@ -19,6 +19,7 @@ from urllib.parse import parse_qs
 import pydantic
 from pydantic_core import to_jsonable_python
 
+from rpcfw._core.codec.common.core_schemas import may_be_recursive, nested_schemas
 from rpcfw._core.failures.public import public_view
 from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._core.tree import Node, node_of, per_node
@@ -196,24 +197,19 @@ def _adapter(node: Node) -> tuple[pydantic.TypeAdapter[Any], _Weights]:
     # pydantic warns that an alias or a default has no effect outside a model.
     with warnings.catch_warnings(action="ignore"):
         adapter = pydantic.TypeAdapter(node.declared)
-    pending = list[Any]([adapter.core_schema])
+    has_references = may_be_recursive(adapter.core_schema)
     found = _Weights()
-    for part in pending:
-        kind = part.get("type") if isinstance(part, dict) else None
+    for part in nested_schemas(adapter.core_schema):
+        kind = part["type"]
         if kind == "union":
-            found.branches = max(
-                found.branches, sum("definition-ref" in repr(each) for each in part["choices"])
-            )
+            if has_references:
+                found.branches = max(found.branches, sum(map(may_be_recursive, part["choices"])))
             found.message_size = max(found.message_size, 25 * len(part["choices"]))
         elif kind in ("model-fields", "dataclass-args", "typed-dict"):
             found.fields = max(found.fields, len(part["fields"]))
         elif kind in ("enum", "literal"):
             found.message_size = max(found.message_size, 2 * len(part.get("members") or part["expected"]))
         found.parses_text |= kind in ("json", "function-before", "function-wrap")
-        if isinstance(part, dict):
-            pending += part.values()
-        elif isinstance(part, list | tuple):
-            pending += part
     return adapter, found
 
 
