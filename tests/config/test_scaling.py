@@ -34,7 +34,7 @@ def test_loading_a_document_of_floats_is_linear(tmp_path):
     def calls(count):
         settings = pydantic.create_model("Settings", **{f"rate{n}": (float, 0) for n in range(count)})
         path = tmp_path / "shop.toml"
-        path.write_text("".join(f"rate{n} = 0.5\n" for n in range(count)))
+        path.write_text("".join(f"rate{n} = 0.500000000000000000001\n" for n in range(count)))
         with Work() as work:
             assert Config(settings, str(path)).current.rate1 == 0.5
         return work.calls
