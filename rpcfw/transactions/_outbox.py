@@ -14,8 +14,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Generic, TypeVar
 
 import msgspec
+from msgpack import unpackb
 
 from rpcfw._core.codec import plan_of
+from rpcfw._core.codec.common.requests import for_requests
+from rpcfw._core.tree.traits import wire_types
+from rpcfw._core.tree.unions import MEMBER_KEY, is_untagged
 from rpcfw.transactions._context import current_trace
 from rpcfw.transactions._participant import joined
 from rpcfw.transactions._store import (
@@ -143,12 +147,8 @@ class Outbox:
 
     def _statements(self, id: str, topic: Topic[T], message: T, key: str | None) -> list[_Statement]:
         """Validate a message, and return the statements that store it."""
-        # Store secrets unmasked, skip serializers, and leave the members of unions unnamed, as format 1 does.
-        plan = plan_of(topic.type, reveal=True, stored=True, names_members=False)
         try:
-            body = joined(plan.encode(message))
-            # Only decoding validates the message fully. If the relay could not decode it, it would block its key.
-            plan.decode(body)
+            body = _body_of(topic.type, message)
         except Exception as error:
             raise ValueError(f"the message does not match the topic {topic.name!r}: {error}") from None
         if len(body) > _MAX_BYTES:
@@ -179,6 +179,34 @@ class Outbox:
                 _notes_statement(self._store, id, metadata=msgspec.msgpack.encode(Notes(trace)))
             )
         return statements
+
+
+def _body_of(declared: object, message: object) -> bytes:
+    """Validate a message as an argument, and encode it with unmasked secrets and without serializers."""
+    plan = plan_of(declared, reveal=True, stored=True, names_members=False)
+    body = joined(for_requests(plan.encode)(message))
+    # Only decoding validates the message fully. If the relay could not decode it, it would block its key.
+    copy = plan.decode(body)
+    if not any(node.holds(is_untagged) for node in (plan.node, *wire_types(plan.node))):
+        return body
+    # A stored name ties the message to the name of a class, so members are only named if the copy has other ones.
+    encode_named = plan_of(declared, reveal=True, stored=True).encode
+    named = joined(encode_named(message))
+    if _member_names_in(named) == _member_names_in(joined(encode_named(copy))):
+        return body
+    plan.decode(named)
+    return named
+
+
+def _member_names_in(body: bytes) -> list[str]:
+    """Return the sorted names of the members of untagged unions in an encoded message."""
+    names: list[str] = []
+
+    def collect(pairs: list[tuple[object, object]]) -> None:
+        names.extend(str(value) for key, value in pairs if key == MEMBER_KEY)
+
+    unpackb(body, strict_map_key=False, object_pairs_hook=collect)
+    return sorted(names)
 
 
 async def change_messages(store: Store, action: str, ids: Sequence[str], *, may_drop: bool) -> None:
