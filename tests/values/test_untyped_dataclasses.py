@@ -1,4 +1,4 @@
-"""A pydantic dataclass in a result's `Any` keeps its serializers and excluded fields."""
+"""A pydantic dataclass in `Any` keeps its serializers, and a result omits its excluded fields."""
 
 import collections
 import dataclasses
@@ -13,14 +13,15 @@ from pydantic import BaseModel, Field
 
 import rpcfw
 from rpcfw._core.codec import MessageError, json_encoder, plan_of
-from rpcfw._core.method_codec import ErrorCodec
+from rpcfw._core.codec.plan import plan_of_items
+from rpcfw._core.method_codec import ErrorCodec, codec_of
 from rpcfw._core.result_copy import decode_copy, encode_copy, encode_copy_for_json
 from rpcfw._core.tree import node_of
 from rpcfw._protocols.http.parts.exclusion import Exclusion
 from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
-from tests.values.test_ignored_declarations import returning
+from tests.values.test_ignored_declarations import returning, taking
 
 SECRET = "5f4dcc3b"
 
@@ -154,6 +155,19 @@ def test_a_declared_error_hides_it_too(stored):
     assert_hidden(ErrorCodec(refused, stored=stored).encode(refused(Excluding())))
 
 
+def test_a_declared_error_hides_it_over_grpc():
+    class Refused(rpcfw.ServiceError):
+        user: Any
+
+    @rpcfw.service
+    class Users:
+        @rpcfw.method(raises=[Refused])
+        async def me(self) -> None: ...
+
+    _, data = proto_method(rpcfw.spec_of(Users).methods["me"]).encode_error(Refused(Excluding()))
+    assert_hidden(data)
+
+
 def test_a_declared_dataclass_beside_it_is_serialized_once():
     declared, value = tuple[Masking, Any], (Masking(), Masking())
     sent = {"name": "ann", "password": "8 characters"}
@@ -232,3 +246,48 @@ async def test_callers_receive_what_pydantic_writes():
                 assert [each async for each in client.stub(Users).watch()] == [sent]
         async with httpx.AsyncClient(verify=False) as web:
             assert (await web.post(f"http://{address}/tests.Users/find", json={})).json() == sent
+
+
+def request_encoders(declared):
+    spec = rpcfw.spec_of(type(taking(declared))).methods["take"]
+    return [
+        lambda value: codec_of(spec).encode_arguments((value,)),
+        lambda value: proto_method(spec).encode_request((value,)),
+        plan_of_items(declared, is_request=True).encode,
+    ]
+
+
+@pytest.mark.parametrize("cls", [Masking, Annotating, MaskingJson, WritingJson, InheritingJson])
+@pytest.mark.parametrize("place", PLACES)
+def test_its_serializers_run_in_a_request(cls, place):
+    declared, around = PLACES[place]
+    for encode in request_encoders(declared):
+        assert_hidden(encode(around(cls())))
+
+
+def test_a_request_keeps_excluded_fields_and_secrets():
+    @pydantic.dataclasses.dataclass
+    class Login(Masking):
+        token: str = Field("excluded", exclude=True)
+        pin: pydantic.SecretStr = pydantic.SecretStr("revealed")
+
+    for encode in request_encoders(Any):
+        data = encode(Login())
+        assert_hidden(data)
+        assert b"excluded" in data
+        assert b"revealed" in data
+
+
+def test_a_dataclass_without_serializers_is_unchanged_in_a_request():
+    admin = dataclasses.make_dataclass("Admin", [("level", int, 3)], bases=(Excluding,))("ann", SECRET)
+    assert plan_of(Any, reveal=True).encode(admin) == msgspec.msgpack.encode(admin)
+
+
+def test_a_declared_argument_beside_it_is_serialized_once():
+    sent = {"name": "ann", "password": "8 characters"}
+    encode = request_encoders(tuple[Masking, Any])[0]
+    assert msgspec.msgpack.decode(encode((Masking(), Masking()))) == {"value": [sent, sent]}
+
+
+def test_a_stored_argument_skips_its_serializers():
+    assert SECRET.encode() in plan_of(Any, reveal=True, stored=True).encode(Masking())

@@ -41,6 +41,7 @@ from rpcfw._core.codec.send.exact import POSITIONS, if_exact
 from rpcfw._core.codec.send.json import check_representable
 from rpcfw._core.codec.send.msgpack import Reducer
 from rpcfw._core.codec.send.strays import strays_checker
+from rpcfw._core.codec.send.untyped_dataclasses import FOR_DATA, FOR_REQUEST_DATA
 from rpcfw._core.speedups.choice import records
 from rpcfw._core.tree import Node, node_of
 from rpcfw._core.tree.traits import is_array
@@ -71,7 +72,8 @@ class ArgumentsPlan(Plan):
     def reducer(self, finish: Convert, *, reveal: bool) -> Convert:
         """Return a function that removes undeclared fields from the arguments, and returns them by name."""
         by_name = functools.partial(_by_name, self.names)
-        return _reducing(self.names, self.nodes, Reducer(), by_name, then(by_name, finish), reveal)
+        reduce = _reducing(self.names, self.nodes, Reducer(), by_name, then(by_name, finish), reveal)
+        return then(reduce, (FOR_REQUEST_DATA if reveal else FOR_DATA).of(*self.nodes))
 
     def conformer(self, *, reveal: bool) -> Convert:
         """Return a function that turns the dicts, rows and subclasses in the arguments into their declared classes."""

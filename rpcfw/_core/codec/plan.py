@@ -18,7 +18,6 @@ from typing import Any
 from rpcfw._core.codec.common.arrays import sending_arrays
 from rpcfw._core.codec.common.errors import MessageError
 from rpcfw._core.codec.common.functions import Buffer, Convert, Encoded, on_first_use, same, then
-from rpcfw._core.codec.common.marks import with_prefixes
 from rpcfw._core.codec.common.packing import encode_revealing, encode_value
 from rpcfw._core.codec.common.requests import for_requests
 from rpcfw._core.codec.receive.explanations import explain_decoding, with_exclusion_advice
@@ -38,7 +37,7 @@ from rpcfw._core.codec.send.msgpack import Purpose, Reducer
 from rpcfw._core.codec.send.stand_ins import revealing
 from rpcfw._core.codec.send.strays import encode_reply, exact_encoder, strays_checker
 from rpcfw._core.codec.send.undeclared import MessageReplacer, is_untyped
-from rpcfw._core.codec.send.untyped_dataclasses import FOR_MSGPACK, DataclassReplacer, dump_dataclass
+from rpcfw._core.codec.send.untyped_dataclasses import FOR_DATA, FOR_MSGPACK, FOR_REQUEST_DATA, FOR_REQUESTS
 from rpcfw._core.speedups.choice import records
 from rpcfw._core.tree import (
     Anything,
@@ -60,7 +59,6 @@ LARGE_BYTES = 64 * 1024
 """A bytes value of at least this size is sent without being copied into the message."""
 BINARY_HEAD_BYTES = 5
 """The size of the result of `binary_head`: the type byte of msgpack's bin 32, and a four-byte length."""
-_FOR_DATA = DataclassReplacer(then(dump_dataclass, with_prefixes), enters_models=True)
 _decodable = weakref.WeakSet[Node]()
 """The types for which a decoder has been built."""
 
@@ -122,7 +120,9 @@ class Plan:
         It raises PlacedError for an invalid value.
         """
         reduce = _reducing(self.node, Reducer(), same, finish, reveal)
-        return reduce if reveal else then(strays_checker(self.node), reduce, _FOR_DATA.of(self.node))
+        if reveal:
+            return then(reduce, FOR_REQUEST_DATA.of(self.node))
+        return then(strays_checker(self.node), reduce, FOR_DATA.of(self.node))
 
     def conformer(self, *, reveal: bool) -> Convert:
         """Return a function that turns the dicts, rows and subclasses in a value into their declared classes."""
@@ -179,12 +179,11 @@ def is_for_requests(reducer: Reducer, reveal: bool) -> bool:
 
 def writer_of(nodes: Sequence[Node], reducer: Reducer, reveal: bool) -> Callable[[object], bytes]:
     """Return the msgpack encoder for exact or reduced values of some types."""
-    if reveal:
-        return encode_revealing
     if reducer.purpose is not Purpose.SEND:
-        return encode_value
-    may_hide = any(FOR_MSGPACK.of(node) is not same for node in nodes)
-    return then(FOR_MSGPACK.replace, encode_reply) if may_hide else encode_reply
+        return encode_revealing if reveal else encode_value
+    if reveal:
+        return then(FOR_REQUESTS.of(*nodes), encode_revealing)
+    return then(FOR_MSGPACK.of(*nodes), encode_reply)
 
 
 def before_storing(node: Node, reducer: Reducer, reveal: bool) -> Convert:
@@ -259,8 +258,8 @@ def plan_of(
         declared: The type.
         reveal: Whether secrets keep their values. Unless `stored` is set too, the plan is then for requests.
         stored: Whether rpcfw stores or copies the value for its own use, so that serializers must not change it.
-        names_members: Whether the members of untagged unions are named. The formats of Raft state and of the outbox
-            store such unions without names.
+        names_members: Whether the members of untagged unions are named. Raft state has no such names, and an outbox
+            message only has them if it needs them.
     """
     return _plan(node_of(declared), reveal, reducer_for(stored, names_members, reveal=reveal))
 

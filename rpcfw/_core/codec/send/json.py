@@ -67,7 +67,7 @@ from rpcfw._core.codec.send.undeclared import (
     nesting_fields,
     with_loaded_rows,
 )
-from rpcfw._core.codec.send.untyped_dataclasses import DataclassReplacer, pydantic_class_of
+from rpcfw._core.codec.send.untyped_dataclasses import DataclassReplacer, hides_fields, pydantic_class_of
 from rpcfw._core.custom_types import ArrayType, MessageType, custom_of
 from rpcfw._core.custom_types.arrays import to_lists
 from rpcfw._core.hints.shape import class_kind_of
@@ -261,7 +261,7 @@ def _write_dataclass(value: Any) -> object:
     return msgspec.Raw(with_options(serializer.to_json)(value))
 
 
-FOR_JSON = DataclassReplacer(_write_dataclass, enters_models=False)
+FOR_JSON = DataclassReplacer(hides_fields, _write_dataclass, enters_models=False)
 
 
 def writer_with_options(node: Node, **options: bool) -> Convert:

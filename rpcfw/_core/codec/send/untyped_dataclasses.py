@@ -1,4 +1,4 @@
-"""Lets pydantic write a pydantic dataclass in a reply's `Any`, if that has serializers or excluded fields.
+"""Lets pydantic write a pydantic dataclass in an `Any`, if that has serializers, or excluded fields in a reply.
 
 msgspec writes any dataclass itself, without calling a hook, so it would send the fields that pydantic hides. The search
 here runs on the data for an encoder, in which the dataclasses with declared types have already been serialized.
@@ -9,14 +9,16 @@ from __future__ import annotations
 import dataclasses
 import functools
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from rpcfw._core.codec.common.dumping import dump
 from rpcfw._core.codec.common.errors import MessageError
-from rpcfw._core.codec.common.functions import Convert, same
+from rpcfw._core.codec.common.functions import Convert, same, then
+from rpcfw._core.codec.common.marks import with_prefixes
 from rpcfw._core.codec.send.exact import ATTRIBUTES, ITEMS, VALUES, AnyScalarRules, Rule, is_exact, never
 from rpcfw._core.codec.send.msgpack import Reducer
+from rpcfw._core.codec.send.stand_ins import revealing
 from rpcfw._core.codec.send.undeclared import (
     collection_base,
     fill_on_first_use,
@@ -30,26 +32,29 @@ from rpcfw._core.hints.shape import class_kind_of, is_pydantic_dataclass
 from rpcfw._core.tree import Model, Node, node_of
 from rpcfw._core.tree.classes import per_class
 from rpcfw._core.tree.model_fields import model_serializer_mode, written_fields
-from rpcfw._core.tree.traits import has_excluded_fields, runs_serializers, wire_types
+from rpcfw._core.tree.traits import has_excluded_fields, has_serializers, runs_serializers, wire_types
 
 
 class DataclassReplacer:
     """Replaces those dataclasses in a value with pydantic's output, and copies the objects around them.
 
     Args:
+        selects: Returns whether the instances of a class are replaced.
         serialize: Returns the output for one dataclass.
         enters_models: Whether the fields of models are searched. For JSON, pydantic writes them itself.
     """
 
-    def __init__(self, serialize: Convert, *, enters_models: bool) -> None:
+    def __init__(self, selects: Callable[[type], bool], serialize: Convert, *, enters_models: bool) -> None:
+        self._selects = selects
         self._serialize = serialize
         self._enters_models = enters_models
         self._rules = AnyScalarRules()
         fill_on_first_use(self._rules, self._rule_of)
 
-    def of(self, node: Node) -> Convert:
-        """Return `replace` if a type has untyped parts, and else `same`."""
-        return self.replace if any(each.holds(is_untyped) for each in (node, *wire_types(node))) else same
+    def of(self, *nodes: Node) -> Convert:
+        """Return `replace` if one of some types has untyped parts, and else `same`."""
+        types = [each for node in nodes for each in (node, *wire_types(node))]
+        return self.replace if any(each.holds(is_untyped) for each in types) else same
 
     def finds(self, value: object) -> bool:
         """Return whether a value contains such a dataclass. Most programs define none, and so skip the search."""
@@ -60,7 +65,7 @@ class DataclassReplacer:
         if not self.finds(value):
             return value
         cls: type = type(value)
-        if _hides_fields(cls):
+        if self._selects(cls):
             return self.replace(self._serialize(value))  # pydantic leaves a Struct as it is
         if isinstance(value, Mapping):
             return {key: self.replace(part) for key, part in value.items()}
@@ -70,7 +75,7 @@ class DataclassReplacer:
         return with_fields(value, {name: self.replace(getattr(value, name)) for name in names})
 
     def _rule_of(self, cls: type) -> Rule:
-        if _hides_fields(cls):
+        if self._selects(cls):
             return never
         if base := collection_base(cls):
             return (VALUES if base is dict else ITEMS), self._rules
@@ -97,18 +102,31 @@ class DataclassReplacer:
 
 
 @per_class
-def _hides_fields(cls: type) -> bool:
+def hides_fields(cls: type) -> bool:
     """Return whether a class is a pydantic dataclass with serializers or excluded fields, or inherits from one."""
     if not dataclasses.is_dataclass(cls):
         return False
     try:
-        nodes = [node_of(base) for base in cls.__mro__ if is_pydantic_dataclass(base)]
+        nodes = _pydantic_bases(cls)
         return any(node.holds(runs_serializers) or node.holds(has_excluded_fields) for node in nodes)
     except (TypeError, UnresolvedAnnotation):  # such as one with `exclude`, which cannot be a declared type
         return True
 
 
-def dump_dataclass(value: Any) -> object:
+@per_class
+def _has_serializers(cls: type) -> bool:
+    """Return whether a class is a pydantic dataclass with serializers, or inherits from one."""
+    try:
+        return hides_fields(cls) and any(node.holds(has_serializers) for node in _pydantic_bases(cls))
+    except (TypeError, UnresolvedAnnotation):  # pydantic's output could lack an excluded field
+        return False
+
+
+def _pydantic_bases(cls: type) -> list[Node]:
+    return [node_of(base) for base in cls.__mro__ if is_pydantic_dataclass(base)]
+
+
+def _dump_dataclass(value: Any) -> object:
     """Return the fields of a pydantic dataclass for msgpack, as if its class were declared."""
     return _dumper_of(pydantic_class_of(type(value)))(value)
 
@@ -116,7 +134,7 @@ def dump_dataclass(value: Any) -> object:
 @per_class
 def pydantic_class_of(cls: type) -> Any:
     """Return the pydantic class that writes the instances of a class. Raises MessageError if it lacks a field."""
-    if not _hides_fields(cls):
+    if not hides_fields(cls):
         return cls
     base: Any = next(filter(is_pydantic_dataclass, cls.__mro__))
     written = base.__dataclass_fields__
@@ -146,4 +164,8 @@ def _has_json_serializer(schema: object) -> bool:
     return isinstance(schema, list | tuple) and any(map(_has_json_serializer, schema))
 
 
-FOR_MSGPACK = DataclassReplacer(dump_dataclass, enters_models=True)
+_dump_data = then(_dump_dataclass, with_prefixes)
+FOR_MSGPACK = DataclassReplacer(hides_fields, _dump_dataclass, enters_models=True)
+FOR_DATA = DataclassReplacer(hides_fields, _dump_data, enters_models=True)
+FOR_REQUESTS = DataclassReplacer(_has_serializers, revealing(_dump_dataclass), enters_models=True)
+FOR_REQUEST_DATA = DataclassReplacer(_has_serializers, revealing(_dump_data), enters_models=True)
