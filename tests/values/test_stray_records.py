@@ -22,7 +22,8 @@ from rpcfw._core.method_codec import ErrorCodec
 from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
-from tests.values.test_ignored_declarations import returning
+from rpcfw.testing.memory import in_memory
+from tests.values.test_ignored_declarations import returning, taking
 
 pytestmark = pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 
@@ -291,3 +292,19 @@ def test_a_stored_copy_is_not_checked():
     post = post_with(str, Account())
     for reveal in (False, True, False):
         assert b"5f4dcc3b" in plan_of(type(post), reveal=reveal, stored=True).encode(post)
+
+
+@pytest.mark.parametrize("many", [False, True])
+@pytest.mark.parametrize("kind", ["parameter", "model"])
+async def test_the_error_for_an_argument_does_not_quote_the_object(kind, many, caplog):
+    account = dataclasses.make_dataclass("Account", ["password"])("hunter2")
+    stray = [account] if many else account
+    post = pydantic.create_model("Post", author=str)
+    service = taking(str if kind == "parameter" else post)
+    async with in_memory(service) as client:
+        with pytest.raises(rpcfw.RpcError) as raised:
+            await client.stub(type(service)).take(
+                stray if kind == "parameter" else post.model_construct(author=stray)
+            )
+    assert raised.value.code is rpcfw.Code.INVALID_ARGUMENT
+    assert "hunter2" not in f"{raised.value!r} {caplog.text}"

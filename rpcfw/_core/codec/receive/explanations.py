@@ -40,6 +40,8 @@ _PROBLEM_AND_PATHS = re.compile(
 """Splits a msgspec error message into the problem and its suffixes, such as " - at `$.items[3]`"."""
 _MISSING_FIELD = re.compile(r"missing required field `([^`]+)`|\b(\w+): Field required")
 """Matches the name of a missing field, in the words of msgspec or pydantic."""
+_FIRST_MAP = re.compile(r"^((?:: )?(?:\[[^{]*)?)\{[^}].*")
+"""Matches a shown value that is a map or a list with one, and captures the text before that map."""
 _MAX_PATH_LENGTH = 1 << 16
 _MAX_SEARCHED_BYTES = 1 << 20
 _MAX_SHOWN_CHOICES = 12
@@ -99,7 +101,7 @@ def explain_decoding(error: Exception, data: Buffer, decode: Convert, node: Node
             return _explain_msgspec(error, data, _with_search_budget(decode, node), node)
     if problems := _pydantic_problems(error):
         places = [f"{_dotted(problem['loc']) or 'the value'}: {problem['msg']}" for problem in problems]
-        values = [shown(problem["input"]) for problem in problems]
+        values = [_input_of(problem) for problem in problems]
         text = "; ".join(f"{place}, got {value}" for place, value in zip(places, values, strict=True))
         return MessageError(text, "; ".join(places))
     unexplained = MessageError(f"failed to decode the message: {_without_path(error)}")
@@ -131,16 +133,30 @@ def _explain_msgspec(error: Exception, data: Buffer, decode: Convert, node: Node
     if problems := _pydantic_problems(error.__cause__):  # msgspec has wrapped the error of a hook
         where = ".".join(filter(None, (exact_path, _dotted(problems[0]["loc"]))))
         summary = f"{where or 'the value'}: {problems[0]['msg']}"
-        return MessageError(f"{summary}, got {shown(problems[0]['input'])}", summary)
+        return MessageError(f"{summary}, got {_input_of(problems[0])}", summary)
     steps = [name or (int(index) if index.isdecimal() else index) for name, index in _steps(path)]
     expected = list(nodes_at(node, steps))
     what = _without_path(error)
+    if what.startswith("Expected `"):
+        found = _without_fields(found)
     if what.startswith("Invalid enum value"):
         what += _allowed_values(expected)
     elif what.startswith("Expected `object") and (name := _class_name(expected)):
         what = what.replace("object", name, 1)
     summary = f"{exact_path or 'the value'}: {what[:1].lower()}{what[1:]}"
     return MessageError(summary + found, summary)
+
+
+def _input_of(problem: dict[str, Any]) -> str:
+    """Return the invalid value of a pydantic error as text."""
+    text = shown(problem["input"])
+    has_wrong_type = problem["type"].endswith(("_type", "literal_error", "enum"))
+    return _without_fields(text) if has_wrong_type else text
+
+
+def _without_fields(text: str) -> str:
+    """Cut a shown value at its first map. An object that was sent by mistake may have a password, for example."""
+    return _FIRST_MAP.sub(r"\1{...}", text)
 
 
 def _pydantic_problems(error: BaseException | None) -> list[dict[str, Any]]:
