@@ -372,3 +372,58 @@ async def test_json_sends_a_new_value_of_a_literal_as_the_sdks_of_vendors_return
     assert (await call(service, "http")).get("code") == code
     with pytest.raises(rpcfw.RpcError, match="the result does not match"):  # a native client would reject it
         await call(service)
+
+
+class Validated(pydantic.BaseModel):
+    count: int = pydantic.Field(1, ge=0)
+    size: Annotated[int, pydantic.Field(ge=0), pydantic.AfterValidator(int)] = 1
+    note: str = ""
+
+    @pydantic.field_validator("note", mode="before")
+    @classmethod
+    def _none_is_empty(cls, note):
+        validations.append(note)
+        return note or ""
+
+
+validations = []
+
+
+async def outcome_with_commit(declared, result, scheme):
+    commits = []
+
+    async def commit():
+        yield
+        commits.append(1)
+
+    try:
+        reply = await call(service_of(declared, lambda _: result, commit), scheme)
+    except rpcfw.RpcError as error:
+        reply = error.code.name
+    return reply, commits
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "grpc"])
+@pytest.mark.parametrize("fields", [{"count": -1}, {"count": None}, {"size": -1}])
+async def test_a_validator_does_not_let_an_invalid_result_commit(scheme, fields):
+    result = Validated().model_copy(update=fields)
+    assert await outcome_with_commit(Validated, result, scheme) == ("INTERNAL", [])
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "grpc"])
+async def test_a_valid_result_is_only_validated_by_the_client(scheme):
+    result = Validated(note="a")
+    validations.clear()
+    assert await outcome_with_commit(Validated, result, scheme) == (vars(result), [1])
+    assert validations == ["a"]
+
+
+async def test_a_value_that_the_validator_corrects_is_committed():
+    result = Validated().model_copy(update={"note": None})
+    assert await outcome_with_commit(Validated, result, "tcp") == (vars(Validated()), [1])
+
+
+async def test_json_commits_a_value_that_its_validator_has_moved_out_of_range():
+    cents = Annotated[int, pydantic.Field(le=100), pydantic.AfterValidator(lambda euros: euros * 100)]
+    price = pydantic.create_model("Price", cents=cents)
+    assert await outcome_with_commit(price, price(cents=5), "http") == ({"cents": 500}, [1])

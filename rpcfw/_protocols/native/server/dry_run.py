@@ -98,13 +98,18 @@ def _outline(node: Node) -> Any:
     return Any
 
 
-def check_fields(codec: MethodCodec, source: Any, body: Encoded) -> None:
-    """Raise RpcError if the client would reject a result or item. The encoder only checks the classes of messages."""
+def check_fields(codec: MethodCodec, source: Any, body: Encoded, *, runs_validators: bool = False) -> None:
+    """Raise RpcError if the client would reject a result or item. The encoder only checks the classes of messages.
+
+    Set `runs_validators` for a value that does not match its type, which a validator may still accept.
+    """
     node = node_of(codec.spec.result)
     # Decode the whole value if that can find errors without running the user's code. Otherwise, check its outline.
     # `needs_decoding` is false for `bytes`, because the encoder of a unary result rejects other values. The encoder of
     # a stream has no equivalent check, so an item that is declared as `bytes` is decoded anyway.
-    decodes_fields = needs_decoding(node) or (codec.items_out and codec.spec.result is bytes)
+    decodes_fields = (
+        runs_validators or needs_decoding(node) or (codec.items_out and codec.spec.result is bytes)
+    )
     if not decodes_fields and _outline(node) is Any:
         return
     plan = codec.items_out or codec.result
