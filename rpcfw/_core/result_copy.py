@@ -11,7 +11,7 @@ A copy has no private attributes or subclasses, and is validated again. `check_c
 detect if that changes the reply.
 
 In JSON, a copied model inside `Any` has its fields by name, without aliases or computed fields. The exception is a
-replay of a call that first used JSON, which equals the first response if the store keeps `Outcome.result_for_json`.
+replay, which equals a new response if the store keeps `Outcome.result_for_json`.
 """
 
 from __future__ import annotations

@@ -179,3 +179,19 @@ def test_a_serializer_can_break_a_cycle():
     loop = Loop(data=None)
     loop.data = loop
     assert json_encoder(Any)(loop) == b'{"data":"itself"}'
+
+
+@everywhere
+async def test_a_replay_of_a_binary_response_has_the_same_json_as_a_new_one(declared, wrap):
+    runs = []
+
+    @rpcfw.service
+    class Shop:
+        async def run(self) -> declared:
+            runs.append(1)
+            return wrap(data=[PAYMENT])
+
+    async with poster(Shop(), one_tenant_cache()) as post:
+        await post(accept="application/msgpack")
+        replay = await post()
+    assert (replay.json(), runs) == ({"data": [json.loads(json_encoder(Payment)(PAYMENT))]}, [1])
