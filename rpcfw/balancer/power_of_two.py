@@ -5,8 +5,8 @@ node (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 200
 latency multiplied by the calls in progress. The rule that picks a node once it has been idle for 3 seconds comes from
 go-kratos (selector/p2c).
 
-If the registered weights differ, the pair is drawn by weight. Otherwise one of N nodes could get at most 2/N of the
-calls, however heavy it is.
+If the registered weights differ, the first node is drawn by weight, because a uniform draw gives one of N nodes at most
+2/N of the calls. The second is not, or two slow heavy nodes would mostly be compared with each other.
 
 Between idle nodes that have no latency from the last `force_s` seconds, the balancer picks at random by weight. With
 more than 64 nodes, those shares are approximate.
@@ -104,18 +104,18 @@ class PowerOfTwo(RandomStart):
         return self._compare(nodes, call, pair[0], pair[1]) if better is None else better
 
     def _pairs_of(self, nodes: Sequence[Node]) -> Sequence[_Pair]:
-        """Build and cache a list of all node pairs, so that a random pair can be chosen with a single random number.
+        """Return the pairs to choose from, for a sequence that is not the cached one.
 
-        Returns an empty sequence if there are too many nodes, or if `nodes` has not been used often enough to be worth
-        caching. If the weights differ, returns a single pair that is drawn by weight.
+        If the weights differ, that is a single pair, drawn for this pick. Otherwise it is all pairs, which are cached,
+        or none if there are too many nodes or `nodes` has not been used often enough.
         """
         bounds = self._bounds.of(nodes)
         if bounds:
             return (self._draw_by_weight(nodes, bounds),)
         self._misses += 1
-        # Only cache a sequence that misses twice in a row, because a router may create a new one for each call.
+        # Only cache a sequence that keeps missing, because a router may create a new one for each call.
         if nodes is not self._last_missed:
-            self._last_missed = nodes
+            self._last_missed, self._misses = nodes, 1
         elif self._misses >= _MISSES_BEFORE_REBUILD:
             self._cached_nodes, self._pairs = nodes, ()
             self._last_missed, self._misses = (), 0
@@ -129,15 +129,11 @@ class PowerOfTwo(RandomStart):
         return ()
 
     def _draw_by_weight(self, nodes: Sequence[Node], bounds: Sequence[int]) -> _Pair:
-        """Draw two different nodes. Node `i` owns the integers from `bounds[i]` up to `bounds[i + 1]`."""
-        total = bounds[-1]
-        first = bisect_right(bounds, int(self._random() * total)) - 1
-        start = bounds[first]
-        weight = bounds[first + 1] - start
-        point = int(self._random() * (total - weight))
-        if point >= start:
-            point += weight  # skip the first node
-        one, two = nodes[first], nodes[bisect_right(bounds, point) - 1]
+        """Draw one node by weight, and any other. Node `i` owns the integers from `bounds[i]` up to `bounds[i + 1]`."""
+        first = bisect_right(bounds, int(self._random() * bounds[-1])) - 1
+        # A negative index counts from the end, so this reaches every other node.
+        second = first - 1 - int(self._random() * (len(nodes) - 1))
+        one, two = nodes[first], nodes[second]
         return one, two, one.statistics, two.statistics
 
     def _compare(self, nodes: Sequence[Node], call: Call, first: Node, second: Node) -> Node:

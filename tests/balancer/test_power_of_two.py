@@ -92,6 +92,25 @@ def test_light_nodes_do_not_outvote_a_heavy_one_between_single_calls() -> None:
     assert sum(balancer.pick(nodes, PLAIN) is nodes[0] for _ in range(1_000)) >= 900
 
 
+def test_two_slow_heavy_nodes_are_compared_with_the_light_ones() -> None:
+    clock = Clock()
+    nodes = fleet(400, 400, 100, 100, 100, 100)
+    for node in nodes:
+        node.statistics.succeeded(clock.now, 0.2 if node.weight == 400 else 0.01)
+    balancer = new(clock)
+    assert sum(balancer.pick(nodes, PLAIN).weight == 400 for _ in range(2_000)) < 2_000 * 0.17
+
+
+def test_the_weights_of_alternating_services_are_read_once(monkeypatch) -> None:
+    scans = []
+    monkeypatch.setattr("rpcfw.balancer.power_of_two._weight_bounds", lambda nodes: scans.append(nodes) or ())
+    clock = Clock()
+    balancer, services = new(clock), [fleet(100, 100, 100) for _ in range(5)]
+    for number in range(2_000):
+        balancer.pick(services[number // 2 % 5], PLAIN)
+    assert len(scans) == 5
+
+
 def test_a_heavy_node_that_fails_is_still_avoided() -> None:
     clock = Clock()
     nodes = fleet(360, 10, 10, 10, 10)
