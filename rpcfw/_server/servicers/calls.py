@@ -99,10 +99,9 @@ class ServicerMethod:
         """Return the response, or pass each response of a stream to `send`."""
         kind = self._spec.kind
         requests = request if kind.streams_in else _as_stream(request)
-        context = ServicerContext(self._grpc, RequestReads(requests, may_end_early=kind.streams_out), send)
-        handling = (
-            self._spans.trace(self._path, self._handle, context) if self._spans else self._handle(context)
-        )
+        context = ServicerContext(self._grpc, RequestReads(requests), send)
+        handle = self._handle_stream if kind.streams_in else self._handle
+        handling = self._spans.trace(self._path, handle, context) if self._spans else handle(context)
         # The handler has its own task, so that this one can end the context on cancellation. A cancelled handler waits
         # for its thread, which may in turn be waiting for the context to end.
         task = context._task = asyncio.create_task(handling)
@@ -136,6 +135,9 @@ class ServicerMethod:
         is_blocking_abort = type(failure) is Exception and not failure.args
         # A generated servicer raises NotImplementedError from each method that has not been overridden.
         return is_blocking_abort or isinstance(failure, self._grpc.aio.BaseError | NotImplementedError)
+
+    async def _handle_stream(self, context: ServicerContext) -> Any:
+        return await context._reads.run(self._handle(context))
 
     async def _handle(self, context: ServicerContext) -> Any:
         if self._interceptors:

@@ -342,8 +342,8 @@ class ServicerContext:
         self._is_done = True
         self._is_cancelled = is_cancelled
         self._bridge.close()
-        if is_cancelled and self._task is not None:
-            self._reads.stop(self._task, _UNWIND_S)
+        if is_cancelled:
+            self._reads.stop_at(self._loop.time() + _UNWIND_S)
         # Use the loop's default executor, because all threads of the server's pool may be waiting for a callback.
         if self._callbacks and self._is_blocking:
             self._loop.run_in_executor(None, self._variables.copy().run, self._run_callbacks)

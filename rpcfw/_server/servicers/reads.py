@@ -1,7 +1,7 @@
-"""Decides what a task sees if it still reads a servicer's requests after the call was cancelled.
+"""Lets a servicer that reads its requests in a task finish its cleanup after the call was cancelled.
 
-grpcio ends the stream, so an upload that broke off looks complete. In rpcfw the read fails, with one exception for this
-common cleanup of a bidirectional method, whose last line would otherwise be skipped:
+grpcio ends the request stream, so the reader returns, and an upload that broke off looks complete. In rpcfw the reader
+never sees that end. This common cleanup would then skip its last line, so its `await` returns None instead of raising:
 
     finally:
         reader.cancel()
@@ -12,71 +12,64 @@ common cleanup of a bidirectional method, whose last line would otherwise be ski
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import types
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from typing import Any
 
 from rpcfw.errors import Code, RpcError
 
 
 class RequestReads:
-    """The reads from the request stream of one call.
+    """The reads from the request stream of one call."""
 
-    Args:
-        requests: The stream.
-        may_end_early: Whether the stream may end for a cleanup. With a single response, its end completes an upload.
-    """
-
-    def __init__(self, requests: AsyncIterator[Any], *, may_end_early: bool) -> None:
+    def __init__(self, requests: AsyncIterator[Any]) -> None:
         self.requests = requests
-        self._may_end_early = may_end_early
-        self._timeouts: set[asyncio.Timeout] = set()  # one for each read in progress
-        self._deadline: float | None = None
-        self._cancelled_handler: asyncio.Task[Any] | None = None
-        # The tasks that are cancelled together with the handler, or have already seen the end of the stream.
-        self._excluded: set[object] = set()
+        self._timeouts: dict[object, asyncio.Timeout] = {}  # by the task that is reading
+        self._deadline: float | None = None  # set once the call is cancelled
 
     async def next(self, default: object) -> Any:
         """Return the next request, or `default` after the last one."""
+        reader = asyncio.current_task()
         timeout = asyncio.timeout_at(self._deadline)
         try:
             async with timeout:
-                self._timeouts.add(timeout)
+                self._timeouts[reader] = timeout
                 return await anext(self.requests, default)
-        except asyncio.CancelledError:
-            if not self._end_for_cleanup():
-                raise
-            # Only postpone the cancellation. It has no effect if the task returns without waiting again.
-            reader = asyncio.current_task()
-            assert reader is not None
-            reader.get_loop().call_soon(reader.cancel)
         except TimeoutError:
             if not timeout.expired():
                 raise
-            if not self._end_for_cleanup():
-                raise RpcError(Code.CANCELLED, "the call ended before its request stream") from None
+            raise RpcError(Code.CANCELLED, "the call ended before its request stream") from None
         finally:
-            self._timeouts.discard(timeout)
-        return default
+            self._timeouts.pop(reader, None)
 
-    def stop(self, handler: asyncio.Task[Any], delay_s: float) -> None:
-        """Stop all reads after a delay, because the handler is about to be cancelled and may wait for their tasks."""
-        self._cancelled_handler = handler
-        self._excluded.add(_awaited_by(handler))
-        self._deadline = handler.get_loop().time() + delay_s
-        for timeout in self._timeouts:
-            timeout.reschedule(self._deadline)
+    def stop_at(self, deadline: float) -> None:
+        """Fail all reads at a loop time, because the handler is about to be cancelled and may wait for their tasks."""
+        self._deadline = deadline
+        for timeout in self._timeouts.values():
+            timeout.reschedule(deadline)
 
-    def _end_for_cleanup(self) -> bool:
-        """Return whether the stream ends for the current task, because the handler's cleanup awaits it directly."""
-        if not self._may_end_early or self._cancelled_handler is None:
+    @types.coroutine
+    def run(self, handler: Coroutine[Any, Any, Any]) -> Generator[Any, None, Any]:
+        """Await a handler, but hide the cancellation of a reader that its cleanup has cancelled itself."""
+        resume: Callable[[Any], Any] = handler.send
+        thrown: BaseException | None = None
+        while True:
+            try:
+                awaited = resume(thrown)
+            except StopIteration as end:
+                return end.value
+            finally:
+                thrown = None  # break the cycle: error -> traceback -> this frame
+            is_stopped_reader = self._is_stopped_reader(awaited)
+            try:
+                yield awaited
+                resume = handler.send
+            except BaseException as error:
+                resume = handler.throw
+                # An `await` takes StopIteration for the result of the task at which it is suspended.
+                thrown = StopIteration() if is_stopped_reader and awaited.cancelled() else error
+
+    def _is_stopped_reader(self, awaited: Any) -> bool:
+        if self._deadline is None or awaited is None:
             return False
-        reader = asyncio.current_task()
-        if reader in self._excluded or reader is not _awaited_by(self._cancelled_handler):
-            return False
-        self._excluded.add(reader)
-        return True
-
-
-def _awaited_by(task: asyncio.Task[Any]) -> object:
-    """Return the future or task at which a task is suspended. asyncio has no public way to get it."""
-    return getattr(task, "_fut_waiter", None)
+        return awaited in self._timeouts and awaited.cancelling() > 0

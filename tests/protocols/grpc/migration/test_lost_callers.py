@@ -72,7 +72,8 @@ def session(notes, scheme):
 
 
 @pytest.mark.parametrize("waits_first", [False, True])
-async def test_a_cleanup_continues_after_it_has_cancelled_and_awaited_its_reader(session, waits_first):
+@pytest.mark.parametrize("name", ["Import", "Edit"])
+async def test_a_cleanup_continues_after_it_has_cancelled_and_awaited_its_reader(session, name, waits_first):
     async def body(read):
         reader = asyncio.create_task(read())
         try:
@@ -84,13 +85,11 @@ async def test_a_cleanup_continues_after_it_has_cancelled_and_awaited_its_reader
             await reader
             session.events.append("cleanup")
 
-    assert await session.lose_caller("Edit", body) == ["end of stream", "cleanup"]
+    assert await session.lose_caller(name, body) == ["cleanup"]
 
 
-@pytest.mark.parametrize(
-    ("name", "events"), [("Edit", ["end of stream", "cleanup"]), ("Import", ["CANCELLED", "cleanup"])]
-)
-async def test_a_cleanup_can_await_its_reader_without_cancelling_it(session, no_delay, name, events):
+@pytest.mark.parametrize("name", ["Import", "Edit"])
+async def test_a_cleanup_can_await_its_reader_without_cancelling_it(session, no_delay, name):
     async def body(read):
         reader = asyncio.create_task(read())
         try:
@@ -102,23 +101,43 @@ async def test_a_cleanup_can_await_its_reader_without_cancelling_it(session, no_
                 session.events.append(error.code.name)
             session.events.append("cleanup")
 
-    assert await session.lose_caller(name, body) == events
+    assert await session.lose_caller(name, body) == ["CANCELLED", "cleanup"]
 
 
-async def test_a_reader_that_ignores_the_end_is_still_cancelled(session):
+async def test_a_cleanup_sees_the_error_of_its_cancelled_reader(session):
     async def body(read):
-        async def read_forever():
-            while True:
+        async def read_and_fail():
+            try:
                 await read()
+            finally:
+                raise KeyError
 
-        reader = asyncio.create_task(read_forever())
+        reader = asyncio.create_task(read_and_fail())
         try:
             await asyncio.Future()
         finally:
             reader.cancel()
-            await reader
+            try:
+                await reader
+            except KeyError:
+                session.events.append("error")
 
-    assert await session.lose_caller("Edit", body) == ["end of stream"]
+    assert await session.lose_caller("Edit", body) == ["error"]
+
+
+async def test_a_cleanup_sees_the_cancellation_of_other_tasks(session):
+    async def body(read):
+        other = asyncio.create_task(asyncio.sleep(60))
+        try:
+            await read()
+        finally:
+            other.cancel()
+            try:
+                await other
+            except asyncio.CancelledError:
+                session.events.append("cancelled")
+
+    assert await session.lose_caller("Edit", body) == ["cancelled"]
 
 
 async def in_the_method(read):
@@ -154,16 +173,8 @@ async def after_the_cancellation(read):
     [in_the_method, in_an_awaited_task, with_wait_for, with_gather, in_a_task_group, after_the_cancellation],
 )
 async def test_a_broken_upload_does_not_end_normally(session, no_delay, name, body):
-    assert await session.lose_caller(name, body) == []
+    async def upload(read):
+        await body(read)
+        session.events.append("commit")
 
-
-async def test_a_broken_upload_with_one_response_does_not_end_for_a_cleanup(session):
-    async def body(read):
-        reader = asyncio.create_task(read())
-        try:
-            await asyncio.Future()
-        finally:
-            reader.cancel()
-            await reader
-
-    assert await session.lose_caller("Import", body) == []
+    assert await session.lose_caller(name, upload) == []
