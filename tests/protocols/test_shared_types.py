@@ -191,3 +191,45 @@ def test_the_cached_traits_of_recursive_types_match_a_full_walk(monkeypatch):
 
         for node in (first, *nodes):
             assert node.holds(is_scalar) == any(map(is_scalar, node.walk()))
+
+
+Columns = model("Columns", {f"column{number}": str | None for number in range(60)})
+
+
+class Revision(Columns):
+    tags: list[str] | None = None
+    parent: "Revision | None" = None
+
+
+class Item(Columns):
+    count: int
+
+
+class Order(Columns):
+    items: dict[str, Item] | list[Item]
+
+
+async def test_a_large_recursive_model_keeps_its_depth(rpcfw_memory):
+    @rpcfw.service("tests.History")
+    class History:
+        async def accept(self, revision: Revision) -> bool:
+            return True
+
+    revision = None
+    for _ in range(200):
+        revision = Revision(parent=revision)
+    async with rpcfw_memory(History()) as client:
+        assert await client.stub(History).accept(revision)
+
+
+async def test_an_error_in_a_large_model_names_the_member_of_a_union():
+    @rpcfw.service("tests.Orders")
+    class Orders:
+        async def place(self, order: Order) -> None: ...
+
+    async with (
+        rpcfw.serve(Orders(), protocols=[rpcfw.http.Http()]) as server,
+        httpx.AsyncClient(base_url=f"http://127.0.0.1:{server.endpoint.port}", trust_env=False) as web,
+    ):
+        response = await web.post("/tests.Orders/place", json={"order": {"items": {"a": {"count": "x"}}}})
+    assert "dict[str,Item]" in response.text

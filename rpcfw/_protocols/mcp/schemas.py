@@ -87,7 +87,9 @@ def _inlined(root: Json) -> Json:
     definitions: Json = root.pop("$defs")
     references = {name: _referenced_names(schema) for name, schema in definitions.items()}
     kept = _recursive_names(references)
-    used = [*_referenced_names(root), *(each for name in kept for each in references.pop(name))]
+    used = [*_referenced_names(root)]
+    for name in kept:
+        used += references.pop(name)  # a definition that remains is not copied, but what it refers to is
     if _has_too_many_copies(used, references):
         kept = list(definitions)
     replacements = {_DEFINITIONS + name: definitions[name] for name in definitions.keys() - kept}

@@ -52,10 +52,11 @@ class ProtoDescriptors(ContractMarker):
     def _find(self, name: str) -> Any:
         # Imported on demand, because it needs protobuf.
         descriptors = import_module("rpcfw._protocols.protobuf.descriptors")
-        return descriptors._embedded(self._file_sets()).FindMessageTypeByName(name)
+        return descriptors._embedded(self._file_sets).FindMessageTypeByName(name)
 
+    @functools.cached_property
     def _file_sets(self) -> tuple[str, ...]:
-        """Return the `data` of this module, followed by that of each direct or indirect import."""
+        """The `data` of this module, followed by that of each direct or indirect import."""
         sets = {self.data: None}
         pending = [*self.imports]
         while pending:

@@ -117,6 +117,8 @@ class SchemaCopier:
             return {key: self.copy(each, config) for key, each in part.items()}
         if id(part) in self._classes:
             copy, share = self._classes[id(part)]
+            share = self._reused(copy, share)
+            self._classes[id(part)] = copy, share
             self.total += share
             return copy
         if self._keeps(part):
@@ -128,13 +130,17 @@ class SchemaCopier:
             if key not in _NOT_SCHEMAS:
                 copy[key] = self.copy(inner, config)
         copy = self._adjusted(copy, config, self.total - before)
-        if "config" in part:  # the copy of any other schema depends on the enclosing class
+        if "config" in part:  # a class; the copy of any other schema depends on the enclosing one
             self._classes[id(part)] = copy, self.total - before
         return copy
 
     def _keeps(self, schema: Schema) -> bool:
         """Return whether to use a schema as it is, instead of a copy."""
         return False
+
+    def _reused(self, copy: Schema, share: int) -> int:
+        """Return what a further path to the copy of a class adds to `total`. This may change the copy in place."""
+        return share
 
     def _adjusted(self, copy: Schema, config: Schema, share: int) -> Schema:
         """Change the copy of one schema, whose parts have already been copied and have added `share` to `total`."""

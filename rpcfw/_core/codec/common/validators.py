@@ -85,14 +85,17 @@ class _Configured(SchemaCopier):
 
 
 class _LargeClasses(SchemaCopier):
-    """Replaces large classes with references, because pydantic builds any other schema once for each path to it."""
+    """Replaces large shared classes with references, because pydantic builds other schemas once for each path.
+
+    `total` counts the schemas that pydantic would build.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._definitions: list[Schema] = []
 
     def moved_to_definitions(self, schema: Schema) -> Schema:
-        """Return an equivalent schema in which the large classes are definitions."""
+        """Return an equivalent schema in which the large shared classes are definitions."""
         copy = self.copy(schema, {})
         if not self._definitions:
             return schema
@@ -100,11 +103,16 @@ class _LargeClasses(SchemaCopier):
 
     def _adjusted(self, copy: Schema, config: Schema, share: int) -> Schema:
         self.total += 1
-        if "config" not in copy or share <= _MAX_INLINE_SCHEMAS:
-            return copy
-        self.total -= share
+        return copy
+
+    def _reused(self, copy: Schema, share: int) -> int:
+        # Only a shared class multiplies. A needless reference would count twice toward the limit on recursion.
+        if share <= _MAX_INLINE_SCHEMAS:
+            return share
+        name = f"rpcfw:{id(copy)}"
+        self._definitions.append(copy | {"ref": name})
         # The class may be a definition already, and other schemas refer to it by that name.
         outer = {"ref": copy["ref"]} if "ref" in copy else {}
-        copy["ref"] = f"rpcfw:{id(copy)}"
-        self._definitions.append(copy)
-        return {"type": "definition-ref", "schema_ref": copy["ref"], **outer}
+        copy.clear()
+        copy.update(type="definition-ref", schema_ref=name, **outer)
+        return 1
