@@ -10,7 +10,6 @@ data beside its type. It only decodes a part to see what a validator does, or wh
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import itertools
 from collections import Counter
@@ -21,6 +20,7 @@ import msgspec
 
 from rpcfw._core.codec import Buffer, plan_of
 from rpcfw._core.codec.common.raw import LIST_HEADS, MAP_HEADS, decode_names, items_of
+from rpcfw._core.codec.plan import in_one_buffer
 from rpcfw._core.hints import class_hints
 from rpcfw._core.hints.shape import UNKNOWN
 from rpcfw._core.tree import (
@@ -156,7 +156,10 @@ def _source_of(field: TypedField, owner: Any, dropped: dict[str, msgspec.Raw]) -
     value = _value_of(field, owner)
     if value is _NO_VALUE:
         return None
-    return next((key for key, data in dropped.items() if _is_equal(_decoded(field.node, data), value)), None)
+    for key, data in dropped.items():
+        if _is_equal(_decoded(field.node, data), value):
+            return key
+    return None
 
 
 def would_lose(data: _Encoded, gained: Node, default: object) -> bool:
@@ -211,10 +214,13 @@ class _AddedKeys:
 
 def _added_to(node: Node, value: object, *, stored: bool) -> Iterator[tuple[type, str, bytes]]:
     """Encode a value, and yield the class, the key and the data of each entry that is not a field."""
-    with contextlib.suppress(Exception):  # a serializer may raise anything
-        encoded = plan_of(node.declared, reveal=True, stored=stored).encode(value)
-        for each in _objects_in(node, encoded if isinstance(encoded, bytes) else b"".join(encoded)):
-            yield from ((each.node.cls, key, bytes(each.stored[key])) for key in each.unknown)
+    try:
+        encoded = in_one_buffer(plan_of(node.declared, reveal=True, stored=stored).encode)(value)
+    except Exception:  # a serializer may raise anything; all unknown keys then count as dropped
+        return
+    for each in _objects_in(node, encoded):
+        for key in each.unknown:
+            yield each.node.cls, key, bytes(each.stored[key])
 
 
 # ------------------------------------------------------------------------------------------------ reading data
@@ -253,7 +259,9 @@ def _member_of(union: Union, view: memoryview, value: Any) -> Iterator[_Part]:
     place: int | None = 0
     if len(union.members) > 1:
         decoded = _decoded(union, view) if value is _NO_VALUE else value
-        place = None if decoded is _NO_VALUE else selector_of(union).select(decoded)
+        if decoded is _NO_VALUE:
+            return
+        place = selector_of(union).select(decoded)
     if is_untagged(union) and (named := _by_name(view)).keys() == {MEMBER_KEY, VALUE_KEY}:
         view = memoryview(named[VALUE_KEY])
     if place is not None:
@@ -265,7 +273,7 @@ def _items_in(node: Node, view: memoryview, value: Any) -> Iterator[_Part]:
     items = items_of(view, 2 if view[0] in MAP_HEADS else 1)
     values: Sequence[Any] = ()
     if isinstance(value, Mapping):
-        values = [part for entry in value.items() for part in entry]
+        values = [*itertools.chain.from_iterable(value.items())]
     elif isinstance(value, Collection):
         values = [*value]
     if len(values) != len(items):
@@ -303,10 +311,16 @@ def _classes_in(root: Node) -> list[Node]:
     """Return the classes with fields in a type. Unlike `Node.walk`, this includes wire types and attrs classes."""
     found = [root]
     for node in found:  # also visits the nodes that the loop appends
-        wire = _wire_of(node)
-        inside = [wire] if wire else [field.node for field in _fields_of(node)] or node.children
-        found += [part for part in dict.fromkeys(inside) if part not in found]
-    return [node for node in found if _fields_of(node)]
+        for part in _types_in(node):
+            if part not in found:
+                found.append(part)
+    return [*filter(_fields_of, found)]
+
+
+def _types_in(node: Node) -> Sequence[Node]:
+    if wire := _wire_of(node):
+        return [wire]
+    return [field.node for field in _fields_of(node)] or node.children
 
 
 def _wire_of(node: Node) -> Node | None:
@@ -330,9 +344,10 @@ def _fields_of(node: Node) -> Sequence[TypedField]:
 
 @per_node
 def _keys_of(node: Node) -> frozenset[str]:
-    tag = node.shape.tag if isinstance(node, Record) else None
-    names = frozenset(field.name for field in _fields_of(node))
-    return names | {tag[0]} if tag else names
+    keys = {field.name for field in _fields_of(node)}
+    if isinstance(node, Record) and node.shape.tag:
+        keys.add(node.shape.tag[0])
+    return frozenset(keys)
 
 
 @per_node

@@ -52,6 +52,7 @@ from rpcfw._core.snapshot import (
     slots_of,
     snapshot,
 )
+from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import node_of
 
 
@@ -157,16 +158,17 @@ class _BatchCopier(Copier):
         return (), tuple(slots_of(cls)), keys
 
 
-@functools.lru_cache(maxsize=64)
-def _copier_for(references: frozenset[Any]) -> Copier:
-    return _BatchCopier(references)
+_copier_for = functools.lru_cache(maxsize=64)(_BatchCopier)
 
 
 def _copied(rules: Copier, result: object) -> object:
-    with contextlib.suppress(Exception):  # this fast path fails for a reference cycle
-        return copy_with(rules, [], result)
+    # The fast path fails for a reference cycle or an iterator. Any other error is raised again below.
     with contextlib.suppress(Exception):
+        return copy_with(rules, [], result)
+    try:
         return copy_carefully(rules, [], result)
+    except Exception as error:  # for example, it is too deep
+        get_logger("rpcfw").debug("only the fields of %s are copied: %r", type(result).__qualname__, error)
     return snapshot(result, UNSENT)
 
 

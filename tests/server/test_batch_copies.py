@@ -195,6 +195,14 @@ async def test_an_attribute_that_is_too_deep_to_copy_does_not_keep_the_fields_fr
     assert result.scores[0] == 1
 
 
+async def test_the_reason_for_a_partial_copy_is_logged(caplog):
+    kept = Derived(bytearray([1]))
+    kept.history = functools.reduce(lambda chain, _: Prediction(chain), range(20_000), None)
+    with caplog.at_level("DEBUG", "rpcfw"):
+        await batch_of_two(lambda: [kept] * 2, copy=True)
+    assert "only the fields of Derived are copied: RecursionError" in caplog.text
+
+
 async def test_without_copies_callers_receive_the_returned_objects(caplog):
     buffer = np.ones(2)
     kept = Prediction(buffer[:1])

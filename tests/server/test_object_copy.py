@@ -250,3 +250,21 @@ def test_the_error_names_every_attribute_that_shares_the_generator():
 
 def test_a_generator_without_state_works():
     assert 0 <= copied(Service(generator=random.SystemRandom())).generator.random() < 1
+
+
+class Mistyped(Loaded):
+    def __getstate__(self) -> str:
+        return self.sesion.model
+
+
+def test_a_placeholder_names_the_error_of_getstate():
+    with pytest.raises(TypeError, match=r"Mistyped\.session cannot be pickled.*no attribute 'sesion'"):
+        copied(Mistyped()).session.model  # noqa: B018
+
+
+def test_the_error_of_getstate_is_logged_if_the_attributes_can_be_copied(caplog):
+    served = Mistyped()
+    del served.session
+    with caplog.at_level("DEBUG", "rpcfw"):
+        assert copied(served).threshold == 0.5
+    assert "no attribute 'sesion'" in caplog.text
