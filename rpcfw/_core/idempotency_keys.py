@@ -93,10 +93,12 @@ def check_uncached_key(method: MethodSpec, packed: bytes) -> None:
 
 @functools.lru_cache(maxsize=4096)
 def _warn_once(method: MethodSpec) -> None:
+    if method.kind is CallKind.UNARY:
+        cause = "the server has no idempotency cache; pass `middleware=[IdempotencyCache()]` to the server"
+    else:
+        cause = "streams do not support keys; use a unary method"
     get_logger("rpcfw").warning(
         "%s: idempotency keys cannot prevent duplicate calls: %s, or detect duplicates in the handler",
         method.path,
-        "the server has no idempotency cache; pass `middleware=[IdempotencyCache()]` to the server"
-        if method.kind is CallKind.UNARY
-        else "streams do not support keys; use a unary method",
+        cause,
     )

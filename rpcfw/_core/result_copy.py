@@ -45,8 +45,10 @@ from rpcfw._core.tree.traits import (
     runs_validators,
 )
 
-_Leaves = Counter[tuple[tuple[Any, ...], Any]]
-"""The scalars of a message, each with the keys that lead to it. List positions are omitted, as sets have no order."""
+_Path = tuple[object, ...]
+"""The keys that lead to a part of a message. List positions are omitted, as sets have no order."""
+_Leaves = Counter[tuple[_Path, object]]
+"""The scalars of a message, each with its path."""
 
 
 def encode_copy(declared: Any, result: Any) -> bytes:
@@ -176,7 +178,7 @@ def _models_with_writers(node: Node) -> set[type]:
     return {part.cls for part in node.walk() if has_writers(part.cls)}
 
 
-def _name_of(path: tuple[Any, ...]) -> str:
+def _name_of(path: _Path) -> str:
     return ".".join(map(str, path)) or "its value"
 
 
@@ -204,20 +206,20 @@ def _needs_secrets(declared: Any, result: Any, masked: bytes, reveal: Callable[[
         return True
     if not reads_secrets(node_of(declared)):
         return False
-    with_masks, with_secrets = written(copy), written(result)
+    with_masks = written(copy)
+    with_secrets = written(result)
     if with_masks == with_secrets:
         return False
     # A field that reads a clock or a random number differs in every copy, with or without masks. To ignore those
     # fields, write each version again, and only count the values that appear both times.
-    with_secrets_again, with_masks_again = written(decode(reveal())), written(decode(masked))
+    with_secrets_again = written(decode(reveal()))
+    with_masks_again = written(decode(masked))
     lost_by_masks = (with_secrets & with_secrets_again) - (with_masks | with_masks_again)
-    if lost_by_masks:
-        return True
     added_by_masks = (with_masks & with_masks_again) - (with_secrets | with_secrets_again)
-    return bool(added_by_masks)
+    return bool(lost_by_masks or added_by_masks)
 
 
-def _leaves(data: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], Any]]:
+def _leaves(data: object, path: _Path = ()) -> Iterator[tuple[_Path, object]]:
     if isinstance(data, dict):
         for key, part in data.items():
             yield from _leaves(part, (*path, key))

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from rpcfw._core.call import Call, enter_call, serving
 from rpcfw._core.results import context_of
+from rpcfw._protocols.dispatcher import Dispatcher, ServerContext
 
 
 def thread_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
@@ -21,30 +22,32 @@ def thread_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
 
 
 class PausedTimeout:
-    """Stops the timeout of a one-way call until `resume` is called. It has no effect on other calls."""
+    """Stops the timeout of a one-way call until `resume` is called. It has no effect on other calls.
+
+    Attributes:
+        has_timeout: Whether the call is a one-way call with a timeout.
+    """
 
     def __init__(self, call: Call) -> None:
-        self._context = context_of(call if call.method.oneway else None)
-        self._deadline: float = getattr(self._context, "deadline", math.inf)
-        if self._deadline != math.inf:
-            self._context.deadline = math.inf
-            self._loop = asyncio.get_running_loop()
-            self._clock = thread_clock(self._loop)
+        self.has_timeout = False
+        context: ServerContext | None = context_of(call) if call.method.oneway else None
+        if context is not None and context.deadline != math.inf:
+            self.has_timeout = True
+            self._context = context
+            self._deadline = context.deadline
+            context.deadline = math.inf
+            self._clock = thread_clock(asyncio.get_running_loop())
             self._paused_at = self._clock()
-
-    @property
-    def has_timeout(self) -> bool:
-        """Whether the call is a one-way call with a timeout."""
-        return self._deadline != math.inf
 
     def resume(self) -> float:
         """Postpone the deadline by the length of the pause, and return that length. This may run in any thread."""
-        if self._deadline == math.inf:
+        if not self.has_timeout:
             return 0.0
         waited_s = self._clock() - self._paused_at
         if (call := serving()) is not None:  # the calls that the handler makes inherit this deadline
             enter_call(replace(call, deadline=call.deadline + waited_s))
-        if (dispatcher := self._context.locate()[1]) is not None:
+        _, dispatcher = self._context.locate()
+        if dispatcher is not None:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 dispatcher.run_on_loop(lambda: self._enforce(dispatcher, self._deadline + waited_s))
         return waited_s
@@ -54,7 +57,7 @@ class PausedTimeout:
         self.resume()
         return function(*arguments, **keywords)
 
-    def _enforce(self, dispatcher: Any, deadline: float) -> None:
+    def _enforce(self, dispatcher: Dispatcher, deadline: float) -> None:
         if not self._context.ended:
             self._context.deadline = deadline
             dispatcher._track(self._context)

@@ -62,7 +62,8 @@ class Reroute:
 
     def wait_s(self, error: RpcError) -> float | None:
         """Record a missing method. Return 0 if the call should be resent, and None otherwise."""
-        call, was_stream_read = self._call, self._source is not None and self._source.begun
+        call = self._call
+        was_stream_read = self._source is not None and self._source.begun
         if not self._may_resend or not self._node.lacks_method(error):
             return None
         # Resend at most once. `RepeatedReply` also passes the errors of the resent call to this object, but that call
@@ -76,9 +77,11 @@ class Reroute:
         # A faulty server can name a parameter that the call does not set, and would then be selected again forever.
         if self._node.address not in self._missing.unable_to_run(call):
             return None
-        if was_stream_read or (call.route is not None and call.route.pinned is not None):
+        if was_stream_read:
             return None
         if call.route is not None:
+            if call.route.pinned is not None:
+                return None
             lacked = call.method.path
             if UNKNOWN_ARGUMENT in error.details:
                 lacked = f"the parameter {error.details[UNKNOWN_ARGUMENT]!r} of {lacked}"

@@ -295,7 +295,8 @@ class Peer:
                 self._failed_to_connect(error)
                 wait_s = min(max(0.0, channel.retry_at - loop.time()), max_backoff_s * _MAX_JITTER)
             except Exception as error:  # raised by a transport or detector, so keep trying
-                reason, wait_s = f"{type(error).__name__}: {error}", max_backoff_s
+                reason = f"{type(error).__name__}: {error}"
+                wait_s = max_backoff_s
                 if reason != self.reason:
                     logger.exception("unexpected error on the connection to %s", self.address)
                 for connection in channel.connections:
@@ -366,7 +367,8 @@ class Peer:
                 every_s = max(self._options.heartbeat_s, self._min_ping_interval_s())
                 # If the server allows pings this rarely, the detector would mark it as down between two of them.
                 if every_s >= max_silence_s and not has_replaced_detector:
-                    has_replaced_detector, detector = True, self._options.new_detector(every_s)
+                    detector = self._options.new_detector(every_s)
+                    has_replaced_detector = True
                 next_ping_at = now + every_s * share
                 share = 1.0
                 while connection.usable and now < next_ping_at:
@@ -390,8 +392,8 @@ class Peer:
         reason = f"no heartbeat for {silent_s:.1f} s"
         if options.detector is not None:
             return f"{reason}; ClusterOptions.detector treats that as a failure"
-        missed, interval_s = options.max_missed_heartbeats, options.heartbeat_s
-        return f"{reason}; max_missed_heartbeats is {missed} and heartbeat_s is {interval_s:g} s"
+        missed = options.max_missed_heartbeats
+        return f"{reason}; max_missed_heartbeats is {missed} and heartbeat_s is {options.heartbeat_s:g} s"
 
     def _ping(self, connections: Iterable[PooledConnection], now: float) -> None:
         if self._is_debugging and self._silence.stalled:
@@ -429,9 +431,11 @@ class Peer:
         now = asyncio.get_running_loop().time()
         numbers = {name: load[name] for name in _LOAD_METRICS if isinstance(load.get(name), int | float)}
         self.reported = numbers
-        instance, before = load.get("instance", ""), self.instance
+        before = self.instance
+        instance = load.get("instance")
         # Truncate the ID, because it appears in events and errors. A heartbeat without one keeps the previous ID.
-        self.instance = (instance[:64] if isinstance(instance, str) else "") or before
+        if isinstance(instance, str) and instance:
+            self.instance = instance[:64]
         uptime_s = numbers.get("uptime_s")
         self._server_started_at = now - uptime_s if uptime_s is not None else -math.inf
         listed = load.get("unhealthy")

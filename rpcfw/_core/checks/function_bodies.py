@@ -82,11 +82,12 @@ def definition_of(function: CodeType) -> ast.AST | None:
     try:
         source = inspect.getsource(function)
         # An indented definition cannot be dedented if one of its strings or comments is not indented.
-        node: Any = ast.parse(f"if True:\n{source}" if source[0].isspace() else source).body[0]
+        if source[0].isspace():
+            source = f"if True:\n{source}"
+        node = ast.parse(source).body[0]
     except (OSError, SyntaxError, SystemError):  # Python 3.11 fails if another thread parses at the same time
         return None
-    definition: ast.AST = node.body[0] if isinstance(node, ast.If) else node
-    return definition
+    return node.body[0] if isinstance(node, ast.If) else node
 
 
 def _steps(function: Callable[..., Any]) -> list[tuple[str, Any]]:

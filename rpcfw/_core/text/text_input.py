@@ -80,10 +80,11 @@ def json_of(text: str, *, parse_float: Callable[[str], Any] = float) -> Any:
     except json.JSONDecodeError as error:
         raise TextError(error.msg + hint_at(text, error.pos), error.lineno) from None
     except _DuplicateKeyError as error:
+        (name,) = error.args
         # The parser does not report the position. It is only certain if the key appears exactly twice in the text.
-        places = [*re.finditer(rf"{re.escape(json.dumps(error.name, ensure_ascii=False))}\s*:", text)]
+        places = [*re.finditer(rf"{re.escape(json.dumps(name, ensure_ascii=False))}\s*:", text)]
         line = text.count("\n", 0, places[1].start()) + 1 if len(places) == 2 else 0
-        raise RepeatedNameError(f"the key {error.name!r} appears twice; remove the duplicate", line) from None
+        raise RepeatedNameError(f"the key {name!r} appears twice; remove the duplicate", line) from None
     except RecursionError:
         raise TextError("values are nested too deeply") from None
 
@@ -97,24 +98,25 @@ def hint_at(text: str, at: int) -> str:
     """
     if not text.strip():
         return "; the input is empty"
-    before, rest = text[:at].rstrip(), text[at:].partition("\n")[0]
+    before = text[:at].rstrip()
+    rest = text[at:].partition("\n")[0]
     first = rest[:1]
     if first.isspace() and not first.isascii():
         return f"; replace the whitespace character U+{ord(first):04X} with a regular space"
     # For a trailing comma, Python 3.13 reports the position of the comma, and earlier versions that of the bracket.
     if first == ",":
-        before, first = ",", text[at + 1 :].lstrip()[:1]
+        before = ","
+        first = text[at + 1 :].lstrip()[:1]
     if first in ("}", "]") and before.endswith(","):
         return f"; remove the trailing comma before {first}"
     if rest.startswith("```"):
         return "; remove the Markdown code fences (```)"
     if rest.startswith(("//", "/*", "#")):
         return "; remove the comment"
-    quote = first if first in _TYPOGRAPHIC else ""
-    if first in ('"', "'"):  # a string that only ends with a typographic quote
-        quote = next((character for character in rest if character in _TYPOGRAPHIC), "")
-    if quote:
-        return f"; replace the typographic quote {quote} with {_TYPOGRAPHIC[quote]}"
+    if first in ('"', "'", *_TYPOGRAPHIC):  # a string may also only end with a typographic quote
+        for quote in first + rest:
+            if quote in _TYPOGRAPHIC:
+                return f"; replace the typographic quote {quote} with {_TYPOGRAPHIC[quote]}"
     is_second_string = before.endswith(('"', "'")) and re.match(r"""("[^"]*"|'[^']*')\s*([,\]#]|$)""", rest)
     return "; a comma may be missing between two strings" if is_second_string else ""
 
@@ -126,9 +128,7 @@ def _encoding_error(error: UnicodeDecodeError, earlier_lines: int = 0) -> TextEr
 
 
 class _DuplicateKeyError(Exception):
-    def __init__(self, name: str) -> None:
-        super().__init__(name)
-        self.name = name
+    """Raised by `_object`, with the key as its argument."""
 
 
 def _object(members: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -11,6 +11,9 @@ import re
 _SEPARATORS = {",": "a comma", ";": "a semicolon"}
 _ADDRESS = re.compile(r"(?:tcp|tls|udp|grpcs?|unix|mem)://\S+|(?!\d+:)\S+:\d+/?")
 """Matches a server's URL or `host:port`, but not a time such as 10:30."""
+# In these two, the group that matches is the separator.
+_SECOND_URL = r"([,;\s]) ?\w+://"
+_SECOND_ADDRESS = r":\d+/?(\s)\s*\S+:\d|([,;])\s*\S"
 
 
 def typo_in(url: str) -> str:
@@ -46,8 +49,7 @@ def _typo_in_location(location: str) -> str:
         return f"missing port; expected a URL such as tcp://{location}:7000"
     # A socket's path and an in-memory name may contain any character, so only a second URL is an error there.
     is_free_text = location.startswith(("unix:", "mem:"))
-    separator = r"([,;\s]) ?\w+://" if is_free_text else r":\d+/?(\s)\s*\S+:\d|([,;])\s*\S"
-    if found := re.search(separator, location):
+    if found := re.search(_SECOND_URL if is_free_text else _SECOND_ADDRESS, location):
         between = _SEPARATORS.get(found[found.lastindex or 0], "a space")
         return f"several addresses are separated by {between}; list each as a separate string"
     if not is_free_text and (found := re.search(r"[,\s]", location)):
@@ -58,11 +60,12 @@ def _typo_in_location(location: str) -> str:
 def _misplaced_address(option: str) -> str:
     """Return the server address in an option such as `zone=eu,10.0.0.2:7000`, or an empty string if there is none."""
     first, *items = re.split(r"[,;\s]+", option)
-    name = first.partition("=")[0].partition("?")[0]
+    name, _, value = first.partition("=")
+    name = name.partition("?")[0]
     if _ADDRESS.fullmatch(name):
         return name
     # A label can itself be a list of addresses, as in `peers=a:1,b:2`.
-    is_list = _ADDRESS.fullmatch(first.partition("=")[2])
+    is_list = _ADDRESS.fullmatch(value)
     for item in items:
         address, has_options, _ = item.partition("?")
         if _ADDRESS.fullmatch(address) and (has_options or not is_list):

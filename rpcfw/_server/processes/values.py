@@ -20,6 +20,7 @@ from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.result_copy import changed_field, check_computed_values, decode_copy, encode_copy
 from rpcfw._core.tree import Node, node_of
 from rpcfw._core.tree.traits import runs_serializers, runs_validators
+from rpcfw._server.processes.pickled_attributes import PYDANTIC_PRIVATE
 from rpcfw.errors import Code, RpcError
 
 _PICKLED = b"\xc1"
@@ -40,7 +41,9 @@ def pack_arguments(codec: MethodCodec, arguments: tuple[Any, ...]) -> bytes:
     except Exception:  # the pool process fails in the same way, and reports the error
         return data
     field = changed_field(data, codec.encode_arguments(restored))
-    if field := field or next(_changed_attributes(arguments, restored), ""):
+    if not field:
+        field = next(_changed_attributes(arguments, restored), "")
+    if field:
         message = (
             f"{codec.path}: an argument cannot be pickled, and a copy changes {field}; remove the attribute that "
             "cannot be pickled, or the validator or serializer that changes its own output"
@@ -94,9 +97,11 @@ def _is_restored(decode: Callable[[bytes], Any], data: bytes, value: object) -> 
 
 def _changed_attributes(original: object, copy: object) -> Iterator[str]:
     """Yield the names of the picklable private attributes in a value that differ in its copy."""
-    copied = getattr(copy, "__pydantic_private__", None) or {}
-    for name, value in (getattr(original, "__pydantic_private__", None) or {}).items():
-        if _pickled(value) and not (name in copied and _is_equal(value, copied[name])):
+    copied = getattr(copy, PYDANTIC_PRIVATE, None) or {}
+    for name, value in (getattr(original, PYDANTIC_PRIVATE, None) or {}).items():
+        if not _pickled(value):
+            continue
+        if name not in copied or not _is_equal(value, copied[name]):
             yield f"{type(original).__name__}.{name}"
     for part, copied_part in zip(_parts(original, type(copy)), _parts(copy, type(copy)), strict=False):
         yield from _changed_attributes(part, copied_part)

@@ -49,10 +49,8 @@ def outline_of(parameters: Iterable[str], members: Members) -> Outline:
 
 def members_in(method: Schema, definitions: Mapping[str, Schema]) -> Members:
     """Return the members of the `int` enums in a method's schema, including those in its classes."""
-    # The name of a stream parameter is not sent, so it can change.
-    pending = [("" if each.get("stream") else each["name"], each["type"]) for each in method["parameters"]]
-    pending.append((_RESULT, method["result"]))
-    pending += [(each["name"], each["type"]) for each in method["raises"]]
+    pending = [*map(_named_type, method["parameters"]), (_RESULT, method["result"])]
+    pending += map(_named_type, method["raises"])
     members: dict[str, set[int]] = {}
     seen = set[str]()
     for holder, part in pending:  # the types inside each type are appended
@@ -62,14 +60,23 @@ def members_in(method: Schema, definitions: Mapping[str, Schema]) -> Members:
                 members.setdefault(f"{holder}.{name}", set()).add(value)
         elif kind == "ref" and part["name"] not in seen:
             seen.add(part["name"])
-            pending += [(field["name"], field["type"]) for field in definitions[part["name"]]["fields"]]
+            pending += map(_named_type, definitions[part["name"]]["fields"])
         elif kind == "map":
             pending += [(holder, part["keys"]), (holder, part["values"])]
         elif kind in ("array", "set"):
             pending.append((holder, part["items"]))
-        elif kind in ("tuple", "union"):
-            pending += [(holder, inner) for inner in part["items" if kind == "tuple" else "members"]]
+        elif kind == "tuple":
+            pending += [(holder, item) for item in part["items"]]
+        elif kind == "union":
+            pending += [(holder, member) for member in part["members"]]
     return members
+
+
+def _named_type(holder: Schema) -> tuple[str, Schema]:
+    """Return the name and the type of a parameter, a field or an error."""
+    if holder.get("stream"):  # the name of a stream parameter is not sent, so it can change
+        return "", holder["type"]
+    return holder["name"], holder["type"]
 
 
 def _numbered_members(enum: Schema) -> Iterator[tuple[str, int]]:
@@ -84,7 +91,8 @@ def _numbered_members(enum: Schema) -> Iterator[tuple[str, int]]:
 def moved_member(own: Members, theirs: Members) -> str:
     """Return the key of a member that has another value in a peer's `Outline.members`, or an empty string."""
     for key, values in own.items():
-        ours, others = set(values), set(theirs.get(digest(key), ()))
+        ours = set(values)
+        others = set(theirs.get(digest(key), ()))
         # If only one side has a further value, it has a further enum with a member of that name.
         if ours - others and others - ours:
             return key.removeprefix(".")
