@@ -56,6 +56,8 @@ faults-consensus: env-test ## kill, stop and partition a replicated store (ROUND
 	@$(RUN) tests.faults.consensus --rounds $(or $(ROUNDS),50) $(if $(HISTORY),--history $(HISTORY)) $(ARGS)
 faults-upgrade: env-test ## restart the members of a @replicated service under load (ARGS='--upgrade-from eedcc5f3' upgrades from that release and rolls back)
 	@$(RUN) tests.faults.upgrade $(ARGS)
+faults-rollout: env-test ## replace every process of a cluster under load, and audit each call (ARGS='--upgrade-from eedcc5f3' upgrades from that release and rolls back)
+	@$(RUN) tests.faults.rollout $(ARGS)
 faults-transactions: env-test ## kill the shop's servers at each crash point (ROUNDS=3)
 	@$(RUN) tests.faults.transactions --rounds $(or $(ROUNDS),3) $(ARGS)
 faults-sagas: servers env-test ## audit a sharded saga shop after kills (KILLS=50), pauses, a deployment and database faults (ARGS='--upgrade-from eedcc5f3' starts on that release)

@@ -11,7 +11,7 @@ import sys
 import tempfile
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT, Process
 from collections import deque
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -29,9 +29,23 @@ class Server:
     Args:
         command: arguments of the interpreter.
         ready: what a line contains once the process is ready.
+        python: the interpreter.
+        environment: all its variables, instead of this process's.
+        log: a file that its output is appended to.
     """
 
-    def __init__(self, command: Sequence[str], ready: str) -> None:
+    def __init__(
+        self,
+        command: Sequence[str],
+        ready: str,
+        *,
+        python: str = sys.executable,
+        environment: Mapping[str, str] | None = None,
+        log: Path | None = None,
+    ) -> None:
+        self._python = python
+        self._environment = environment
+        self._log = log
         self._command = command
         self._ready = ready
         self._process: Process | None = None
@@ -54,7 +68,13 @@ class Server:
         """Start a process and wait until it is ready. Raises Died when it ends first."""
         self._is_ready.clear()
         self._process = await asyncio.create_subprocess_exec(
-            sys.executable, *self._command, cwd=ROOT, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT
+            self._python,
+            *self._command,
+            cwd=ROOT,
+            env=self._environment,
+            stdin=DEVNULL,
+            stdout=PIPE,
+            stderr=STDOUT,
         )
         self._reader = asyncio.create_task(self._read(self._process))
         ready = asyncio.create_task(self._is_ready.wait())
@@ -115,6 +135,9 @@ class Server:
         async for data in process.stdout:
             line = data.decode(errors="replace").rstrip()
             self._said.append(line)
+            if self._log is not None:
+                with self._log.open("a") as log:
+                    print(line, file=log)
             if self._ready in line:
                 self.ready_line = line
                 self._is_ready.set()
