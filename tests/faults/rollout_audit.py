@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import json
 from collections import Counter, defaultdict
@@ -81,16 +80,17 @@ class Violation:
 def violations(history: History) -> Iterator[Violation]:
     """Yield each broken guarantee."""
     runs = history.runs()
+    positions = {token: position for position, token in enumerate(history.ledger)}
     for token in {*runs, *history.effects} - history.calls.keys():
         yield Violation("never called", "", token)
     for token, call in history.calls.items():
-        if problem := _call_problem(call, runs[token], history.ledger):
+        if problem := _call_problem(call, runs[token], positions.get(token)):
             yield Violation(problem, call.kind, token)
         if call.kind == "saga" and (problem := saga_problem(call, history.effects.get(token, []))):
             yield Violation(problem, call.kind, token)
 
 
-def _call_problem(call: Record, runs: int, ledger: list[str]) -> str | None:
+def _call_problem(call: Record, runs: int, position: int | None) -> str | None:
     if runs > 1:
         return "ran twice"
     if call.outcome == "started":
@@ -101,7 +101,7 @@ def _call_problem(call: Record, runs: int, ledger: list[str]) -> str | None:
         return None
     if not runs:
         return "lost"
-    if call.kind == "replicated" and ledger.index(call.token) != call.result:
+    if call.kind == "replicated" and position != call.result:
         return "moved"
     if call.kind in ("native", "gRPC", "grpcio") and call.result != call.token:
         return "has the reply of another call"
@@ -124,8 +124,7 @@ def saga_problem(call: Record, effects: list[tuple[str, int]]) -> str | None:
 
 def check_audit(history: History) -> int:
     """Plant losses and duplicates in copies of a history, and return their number. The audit must find each."""
-    known = set(violations(history))
-    suspects = {violation.token for violation in known}
+    suspects = {violation.token for violation in violations(history)}
     planted = list(_planted(history, suspects))
     for expected, damaged in planted:
         assert expected in set(violations(damaged)), f"the audit misses {expected}"
@@ -140,7 +139,7 @@ def _planted(history: History, suspects: set[str]) -> Iterator[tuple[Violation, 
     for kind in KINDS:
         token = tokens[kind]
         field = "ledger" if kind == "replicated" else "executions"
-        lost = copy.copy(getattr(history, field))
+        lost = list(getattr(history, field))
         lost.remove(token)
         yield Violation("lost", kind, token), dataclasses.replace(history, **{field: lost})
         doubled = [*lost, token, token]
