@@ -162,6 +162,13 @@ def test_a_service_that_is_a_dict_keeps_its_items():
     assert copied(Table(a=1)) == {"a": 1}
 
 
+def test_a_service_that_is_a_dict_is_not_copied_without_its_items():
+    table = Table(a=1)
+    table.connection = threading.local()
+    with pytest.raises(TypeError, match=r"items of Table.*keep the items in an attribute"):
+        copied(table)
+
+
 def test_a_mapped_file_that_getstate_omits_is_not_read(monkeypatch, tmp_path):
     reads, served = [], Reloaded()
     served.table = np.memmap(tmp_path / "table", mode="w+", shape=2 << 20)
