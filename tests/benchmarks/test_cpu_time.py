@@ -102,12 +102,14 @@ def test_the_full_benchmark_includes_the_further_comparisons(
     monkeypatch.setattr(command.model_serving, "main", lambda _: print("batching") or 0)
     production = series(PRODUCTION, "production call", {"rpcfw": [1]})
     monkeypatch.setattr(command.production, "measure", lambda *_: production)
+    script = series("scripts", "one call", {"rpcfw": [1]})
+    monkeypatch.setattr(command.short_scripts, "measure", lambda _: [script])
     assert command.main() == 0
     output = capsys.readouterr().out
     texts = ("POST, pydantic", "callbacks per second", "batching", "production call")
     assert [text in output for text in texts] == [is_included] * 4
     saved = [each.table for each in load(tmp_path / "new.json").series]
-    assert saved == ([PRODUCTION, "HTTP"] if is_included else [])
+    assert saved == ([PRODUCTION, "HTTP", "scripts"] if is_included else [])
 
 
 @pytest.mark.long

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import types
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator
+from collections.abc import AsyncIterator, Coroutine, Generator
 from typing import Any
 
 from rpcfw.errors import Code, RpcError
@@ -51,11 +51,10 @@ class RequestReads:
     @types.coroutine
     def run(self, handler: Coroutine[Any, Any, Any]) -> Generator[Any, None, Any]:
         """Await a handler, but hide the cancellation of a reader that its cleanup has cancelled itself."""
-        resume: Callable[[Any], Any] = handler.send
         thrown: BaseException | None = None
         while True:
             try:
-                awaited = resume(thrown)
+                awaited = handler.send(None) if thrown is None else handler.throw(thrown)
             except StopIteration as end:
                 return end.value
             finally:
@@ -63,9 +62,7 @@ class RequestReads:
             is_stopped_reader = self._is_stopped_reader(awaited)
             try:
                 yield awaited
-                resume = handler.send
             except BaseException as error:
-                resume = handler.throw
                 # An `await` takes StopIteration for the result of the task at which it is suspended.
                 thrown = StopIteration() if is_stopped_reader and awaited.cancelled() else error
 
