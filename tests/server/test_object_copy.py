@@ -162,6 +162,13 @@ def test_a_service_that_is_a_dict_keeps_its_items():
     assert copied(Table(a=1)) == {"a": 1}
 
 
+def test_a_service_that_is_a_dict_is_not_copied_without_its_items():
+    table = Table(a=1)
+    table.connection = threading.local()
+    with pytest.raises(TypeError, match=r"items of Table.*keep the items in an attribute"):
+        copied(table)
+
+
 def test_a_mapped_file_that_getstate_omits_is_not_read(monkeypatch, tmp_path):
     reads, served = [], Reloaded()
     served.table = np.memmap(tmp_path / "table", mode="w+", shape=2 << 20)
@@ -250,3 +257,21 @@ def test_the_error_names_every_attribute_that_shares_the_generator():
 
 def test_a_generator_without_state_works():
     assert 0 <= copied(Service(generator=random.SystemRandom())).generator.random() < 1
+
+
+class Mistyped(Loaded):
+    def __getstate__(self) -> str:
+        return self.sesion.model
+
+
+def test_a_placeholder_names_the_error_of_getstate():
+    with pytest.raises(TypeError, match=r"Mistyped\.session cannot be pickled.*no attribute 'sesion'"):
+        copied(Mistyped()).session.model  # noqa: B018
+
+
+def test_the_error_of_getstate_is_logged_if_the_attributes_can_be_copied(caplog):
+    served = Mistyped()
+    del served.session
+    with caplog.at_level("DEBUG", "rpcfw"):
+        assert copied(served).threshold == 0.5
+    assert "no attribute 'sesion'" in caplog.text

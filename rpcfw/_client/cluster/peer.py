@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
-from rpcfw._client.channels import Services, channel_to
+from rpcfw._client.channels import Services, channel_to, offered_by
 from rpcfw._client.cluster.events import FIRST_CONNECTION, WITHOUT_OUTAGE, ClusterEvent, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.pacing import RetryPacers
@@ -118,6 +118,7 @@ class Peer:
         self._is_stalled = False  # unlike `_silence.stalled`, this includes the last chance
         self._last_chance: PeerTimer | None = None
         self._rng = shared.rng
+        self._is_debugging = shared.is_debugging
         self._first_backoff_s = shared.options.first_backoff_s
         self._server_started_at = -math.inf
         self._resumed_at = -math.inf  # when this process resumed after a pause
@@ -254,7 +255,7 @@ class Peer:
         needs_ping = self._silence.check(now, heard_at, late_s, has_calls=has_calls)
         if needs_ping and self._silence.may_ping(now, self._min_ping_interval_s()):
             self._ping(connections, now)
-        return self._silence.stalled
+        return self._silence.stalled and not self._is_debugging
 
     def _end_last_chance(self) -> None:
         is_stalled = self._probe(asyncio.get_running_loop().time(), 0.0)
@@ -294,7 +295,8 @@ class Peer:
                 self._failed_to_connect(error)
                 wait_s = min(max(0.0, channel.retry_at - loop.time()), max_backoff_s * _MAX_JITTER)
             except Exception as error:  # raised by a transport or detector, so keep trying
-                reason, wait_s = f"{type(error).__name__}: {error}", max_backoff_s
+                reason = f"{type(error).__name__}: {error}"
+                wait_s = max_backoff_s
                 if reason != self.reason:
                     logger.exception("unexpected error on the connection to %s", self.address)
                 for connection in channel.connections:
@@ -365,7 +367,8 @@ class Peer:
                 every_s = max(self._options.heartbeat_s, self._min_ping_interval_s())
                 # If the server allows pings this rarely, the detector would mark it as down between two of them.
                 if every_s >= max_silence_s and not has_replaced_detector:
-                    has_replaced_detector, detector = True, self._options.new_detector(every_s)
+                    detector = self._options.new_detector(every_s)
+                    has_replaced_detector = True
                 next_ping_at = now + every_s * share
                 share = 1.0
                 while connection.usable and now < next_ping_at:
@@ -379,11 +382,22 @@ class Peer:
                     # The two tests agree for the built-in detectors, but a custom one may only meet one of them.
                     if detector.suspicion(silent_until) >= 1.0 or detector.deadline() <= silent_until:
                         self.was_silent = True
-                        session.abort(f"no heartbeat for {loop.time() - heard_at:.1f} s")
+                        session.abort(self._silence_reason(loop.time() - heard_at))
         finally:
             session.on_pong = None
 
+    def _silence_reason(self, silent_s: float) -> str:
+        """Return why a silent server is marked as down, with the option that has decided it."""
+        options = self._options
+        reason = f"no heartbeat for {silent_s:.1f} s"
+        if options.detector is not None:
+            return f"{reason}; ClusterOptions.detector treats that as a failure"
+        missed = options.max_missed_heartbeats
+        return f"{reason}; max_missed_heartbeats is {missed} and heartbeat_s is {options.heartbeat_s:g} s"
+
     def _ping(self, connections: Iterable[PooledConnection], now: float) -> None:
+        if self._is_debugging and self._silence.stalled:
+            return  # a paused server would read all pings at once, and disconnect because of their rate
         for connection in connections:  # there are several if `pool_size` > 1
             connection.session.beat()
         self._silence.pinged(now, self._min_ping_interval_s())
@@ -417,9 +431,11 @@ class Peer:
         now = asyncio.get_running_loop().time()
         numbers = {name: load[name] for name in _LOAD_METRICS if isinstance(load.get(name), int | float)}
         self.reported = numbers
-        instance, before = load.get("instance", ""), self.instance
+        before = self.instance
+        instance = load.get("instance")
         # Truncate the ID, because it appears in events and errors. A heartbeat without one keeps the previous ID.
-        self.instance = (instance[:64] if isinstance(instance, str) else "") or before
+        if isinstance(instance, str) and instance:
+            self.instance = instance[:64]
         uptime_s = numbers.get("uptime_s")
         self._server_started_at = now - uptime_s if uptime_s is not None else -math.inf
         listed = load.get("unhealthy")
@@ -525,19 +541,6 @@ class Peer:
     def _emit_event(self, kind: EventKind, reason: str) -> None:
         now = asyncio.get_running_loop().time()
         self._on_change(self, ClusterEvent(now, kind, self.address, "", reason))
-
-
-def offered_by(channel: object) -> Mapping[str, Any]:
-    """Return the version and the methods of each service in a native server's handshake."""
-    # A `DatagramChannel` has no `connections`, and a gRPC connection has no `hello`.
-    hellos = (getattr(each, "hello", None) for each in getattr(channel, "connections", ()))
-    return next((hello.services for hello in hellos if hello), {})
-
-
-def version_in(offered: Mapping[str, tuple[str, object]], service: str) -> str:
-    """Return a service's version from the result of `offered_by`, or an empty string if it is not listed."""
-    version, _methods = offered.get(service, ("", None))
-    return version
 
 
 def _alive_at(connection: PooledConnection) -> float:

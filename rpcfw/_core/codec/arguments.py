@@ -7,11 +7,10 @@ declared classes. Any other value is *reduced* to its declared fields before it 
 from __future__ import annotations
 
 import copy
-import dataclasses
 import enum
 import functools
 from collections.abc import Callable, Container, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -41,6 +40,7 @@ from rpcfw._core.codec.send.exact import POSITIONS, if_exact
 from rpcfw._core.codec.send.json import check_representable
 from rpcfw._core.codec.send.msgpack import Reducer
 from rpcfw._core.codec.send.strays import strays_checker
+from rpcfw._core.codec.send.untyped_dataclasses import FOR_DATA, FOR_REQUEST_DATA
 from rpcfw._core.speedups.choice import records
 from rpcfw._core.tree import Node, node_of
 from rpcfw._core.tree.traits import is_array
@@ -52,8 +52,7 @@ _MAP16 = b"\xde"  # starts a msgpack map whose size follows in two bytes
 _IMMUTABLE = (str, bytes, int, float, type(None), enum.Enum)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, eq=False)
-class ArgumentsPlan(Plan):
+class ArgumentsPlan(Plan, frozen=True, eq=False, kw_only=True):
     """Encodes and decodes the arguments of a call. Its `type` is a `msgspec.Struct` with a field for each.
 
     Attributes:
@@ -66,12 +65,13 @@ class ArgumentsPlan(Plan):
     names: tuple[str, ...] = ()
     nodes: tuple[Node, ...] = ()
     binaries: tuple[tuple[bytes, int], ...] = ()
-    decode_record: Convert = dataclasses.field(kw_only=True)
+    decode_record: Convert
 
     def reducer(self, finish: Convert, *, reveal: bool) -> Convert:
         """Return a function that removes undeclared fields from the arguments, and returns them by name."""
         by_name = functools.partial(_by_name, self.names)
-        return _reducing(self.names, self.nodes, Reducer(), by_name, then(by_name, finish), reveal)
+        reduce = _reducing(self.names, self.nodes, Reducer(), by_name, then(by_name, finish), reveal)
+        return then(reduce, (FOR_REQUEST_DATA if reveal else FOR_DATA).of(*self.nodes))
 
     def conformer(self, *, reveal: bool) -> Convert:
         """Return a function that turns the dicts, rows and subclasses in the arguments into their declared classes."""
@@ -110,10 +110,10 @@ class ArgumentsPlan(Plan):
         self, error: Exception, value: Arguments, references: Container[int] = ()
     ) -> MessageError:
         """Convert an exception from `encode` to a `MessageError` that identifies the invalid argument."""
-        return Plan.encoding_error(self, error, dict(zip(self.names, value, strict=True)), references)
+        return super().encoding_error(error, dict(zip(self.names, value, strict=True)), references)
 
 
-class _Parameter(NamedTuple):
+class _Parameter(msgspec.Struct, frozen=True):
     name: str
     node: Node
     default: object

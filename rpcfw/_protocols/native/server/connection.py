@@ -5,8 +5,9 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
+
+import msgspec
 
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.text.logs import get_logger
@@ -84,7 +85,7 @@ class ServerConnection(ServerRequests):
         self.session.close(reason)
         for exchange in list(self._exchanges.values()):
             # `insist` also interrupts a handler that is shielded, or is cleaning up after an earlier cancellation.
-            self._cancel(exchange, insist=True)
+            self.dispatcher.cancel(exchange, insist=True)
 
     def send_away(self, reason: str) -> None:
         """Send a GOAWAY frame, which asks the client to finish its current calls and then close the connection."""
@@ -101,12 +102,12 @@ class ServerConnection(ServerRequests):
         offer, answer = Hello.unpack(body), self._table.hello
         self.session.writer.limits = offer.settings
         if offer.compression and self.session.allows_compression:
-            answer = dataclasses.replace(answer, compression=True)
+            answer = msgspec.structs.replace(answer, compression=True)
             # With authentication, requests stay compressed until the caller is accepted, which bounds their memory.
             has_login = any(method.recognizes for method in self.dispatcher.methods.values())
             self.session.start_compression(keeps_compressed=has_login)
         if self._table.has_one_way:
-            answer = dataclasses.replace(answer, one_way_credit=self.allowance.window_bytes)
+            answer = msgspec.structs.replace(answer, one_way_credit=self.allowance.window_bytes)
             self.session.assemblies.promised_bytes = self.allowance.promised_bytes
         self.session.link.write(answer.pack())
         # Calls on references (tunnels) and the server's calls to itself keep working during a graceful shutdown.
@@ -125,6 +126,6 @@ class ServerConnection(ServerRequests):
         for exchange in list(self._exchanges.values()):
             self._orphan(exchange)
             if not exchange.codec.spec.oneway:  # no caller waits for one-way calls, so they continue
-                self._cancel(exchange)
+                self._abandon(exchange)
         if not self._exchanges:
             self._rest()
