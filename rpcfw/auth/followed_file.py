@@ -22,7 +22,7 @@ T = TypeVar("T")
 _CHECK_INTERVAL_S = 1.0
 """Minimum interval between checks for changes."""
 _REWRITE_S = 3.0
-"""How long a file can be empty or missing because an editor or a script is rewriting it."""
+"""How long a file can be empty because an editor or a script is rewriting it."""
 
 
 class FollowedText:
@@ -31,7 +31,7 @@ class FollowedText:
     Args:
         path: The path of the file.
         parse: Converts the file's bytes to the text; see `FollowedFile`.
-        grants_access: Whether callers are compared with the text. If so, it becomes "" once the file is revoked.
+        grants_access: Whether callers are compared with the text. If so, it becomes "" once the file stays empty.
     """
 
     def __init__(self, path: Path, parse: Callable[[bytes], str], *, grants_access: bool = False) -> None:
@@ -73,16 +73,15 @@ class FollowedFile(Generic[T]):
     Args:
         path: The path of the file.
         parse: Converts the file's bytes to a value. If it raises ValueError, the message must not quote the content.
-        if_empty: The value once the file has been empty or missing for a few seconds. If the file grants access,
-            pass a value that matches no credentials. By default, such a file is ignored like any other invalid one.
+        if_empty: The value once the file has been empty for a few seconds. If the file grants access, pass a
+            value that matches no credentials. By default, an empty file is ignored like any other invalid one.
     """
 
     def __init__(self, path: Path, parse: Callable[[bytes], T], *, if_empty: T | None = None) -> None:
         self.path = path
-        self._absolute = path.absolute()  # a change of the working directory must not look like a deletion
         self._parse = parse
         self._if_empty = if_empty
-        # The Unix time since which the file has been empty or missing. It is reset once `changed` has reported that.
+        # The Unix time since which the file has been empty. It is reset once `changed` has reported that.
         self._emptied_at = math.inf
         self._stamp: object = None
         self._is_unreadable = False  # a lack of file descriptors can end without a change of the file
@@ -90,22 +89,17 @@ class FollowedFile(Generic[T]):
 
     def read(self) -> T:
         """Read and parse the file. Raises ValueError, with the path in the message, if that fails."""
-        self._stamp = current_stamp(self._absolute)
+        self._stamp = current_stamp(self.path)
         self._is_unreadable = False
         self._emptied_at = math.inf
         try:
-            data = self._absolute.read_bytes()
+            data = self.path.read_bytes()
             if self._if_empty is not None and _is_blank(data):
-                self._emptied_at = _modified_at(self._absolute)
+                # An idle server reads the file long after it was emptied. A file server's clock may be ahead.
+                self._emptied_at = min(self.path.stat().st_mtime, time.time())
             return self._parse(data)
         except OSError as error:
-            if self._if_empty is not None and isinstance(error, FileNotFoundError):
-                self._stamp = None
-                self._emptied_at = _modified_at(
-                    self._absolute.resolve().parent
-                )  # a deletion modifies the folder
-            else:
-                self._is_unreadable = True
+            self._is_unreadable = True
             raise ValueError(f"cannot read {self.path}: {error.strerror}") from None
         except ValueError as error:
             raise ValueError(f"failed to load {self.path}: {error}") from None
@@ -120,7 +114,7 @@ class FollowedFile(Generic[T]):
         if 0 <= now - self._checked_at < _CHECK_INTERVAL_S:
             return None
         self._checked_at = now
-        has_changed = current_stamp(self._absolute) != self._stamp
+        has_changed = current_stamp(self.path) != self._stamp
         if has_changed or self._is_unreadable:
             try:
                 return self.read()
@@ -130,7 +124,7 @@ class FollowedFile(Generic[T]):
                     logger.warning("%s; still using its previous content", error)
         if not self._stays_empty:
             return None
-        logger.warning("%s is empty or missing, so its previous credentials are revoked", self.path)
+        logger.warning("%s is empty, so its previous credentials are revoked", self.path)
         self._emptied_at = math.inf
         return self._if_empty
 
@@ -141,14 +135,6 @@ class FollowedFile(Generic[T]):
     def force_check(self) -> None:
         """Make the next call to `changed` check the file regardless of the polling interval."""
         self._checked_at = -math.inf
-
-
-def _modified_at(path: Path) -> float:
-    """Return the Unix time of a path's last change, which an idle server may only notice long afterwards."""
-    try:
-        return min(path.stat().st_mtime, time.time())  # a file server's clock may be ahead
-    except OSError:
-        return time.time()
 
 
 def _is_blank(data: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""A token or key file that stays empty or missing revokes its credentials. One that is being rewritten does not."""
+"""A token or key file that stays empty revokes its credentials. One that is being rewritten does not."""
 
 import json
 import os
@@ -63,7 +63,7 @@ async def test_a_file_that_stays_empty_admits_nobody(guarded, blank, skew_s, clo
     clock.now += 3
     assert not await is_admitted()
     assert not await is_admitted()
-    assert caplog.text.count("is empty or missing, so its previous credentials are revoked") == 1
+    assert caplog.text.count("is empty, so its previous credentials are revoked") == 1
     write(path, content)
     assert await is_admitted()
 
@@ -73,7 +73,7 @@ async def test_an_idle_server_rejects_the_first_call(guarded, caplog):
     assert await is_admitted()
     write(path, b"", at=NOW - 60)
     assert not await is_admitted()
-    assert caplog.messages == [f"{path} is empty or missing, so its previous credentials are revoked"]
+    assert caplog.messages == [f"{path} is empty, so its previous credentials are revoked"]
 
 
 @pytest.mark.parametrize("is_valid", [True, False])
@@ -99,53 +99,3 @@ async def test_an_emptied_statistics_or_admin_token_admits_nobody(metadata, tmp_
     with pytest.raises(rpcfw.RpcError, match="missing or wrong"):
         require_token(current())
     assert "credentials are revoked" in caplog.text
-
-
-def move(path, target, at=NOW):
-    path.rename(target)
-    os.utime(path.parent, (at, at))
-
-
-async def test_a_file_that_stays_missing_admits_nobody(guarded, clock, caplog):
-    path, content, is_admitted = guarded
-    move(path, path.with_name("old"))
-    assert await is_admitted()
-    clock.now += 3
-    assert not await is_admitted()
-    assert not await is_admitted()
-    assert caplog.text.count("credentials are revoked") == 1
-    write(path, content)
-    assert await is_admitted()
-
-
-async def test_an_idle_server_rejects_the_first_call_after_a_deletion(guarded, caplog):
-    path, _, is_admitted = guarded
-    move(path, path.with_name("old"), at=NOW - 60)
-    assert not await is_admitted()
-    assert "credentials are revoked" in caplog.text
-
-
-async def test_a_file_that_is_replaced_behind_a_link_revokes_nothing(guarded, clock, caplog):
-    path, _, is_admitted = guarded
-    target = path.parent / "data" / "access"
-    target.parent.mkdir()
-    path.rename(target)
-    path.symlink_to(target)
-    os.utime(path.parent, (NOW - 60, NOW - 60))
-    move(target, target.with_name("old"))
-    assert await is_admitted()
-    target.with_name("old").rename(target)
-    clock.now += 60
-    assert await is_admitted()
-    assert "still using its previous content" in caplog.text
-
-
-async def test_a_change_of_directory_revokes_nothing(tmp_path, monkeypatch, clock):
-    (tmp_path / "tokens").write_text(json.dumps({hash_token(SECRET): {"name": "ada"}}))
-    monkeypatch.chdir(tmp_path)
-    login = Login(StaticTokens.of_file("tokens"))
-    monkeypatch.chdir(tmp_path.parent)
-    async with served(login, SECRET) as ada:
-        assert await ada.get() == "ada"
-        clock.now += 60
-        assert await ada.get() == "ada"
