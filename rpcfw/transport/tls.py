@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Self
 
 from rpcfw._core.endpoint import ALPN, Endpoint
-from rpcfw._core.runtime.debug_mode import patience_s
+from rpcfw._core.runtime.debug_mode import silence_limit_s
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport.certificates import TLS_LABELS, FollowingContext, TlsConfig
 from rpcfw.transport.failure import unreachable
@@ -63,9 +63,9 @@ class TlsTransport:
         self._config = config
         self._reuse_port = reuse_port
         self._backlog = backlog
-        self._connect_timeout_s = patience_s(connect_timeout_s)  # it includes the TLS handshake
-        self._handshake_timeout_s = patience_s(handshake_timeout_s)
-        self._asyncio_handshake_s = patience_s(60.0)  # asyncio's own limit for a client
+        self._connect_timeout_s = silence_limit_s(connect_timeout_s)  # it includes the TLS handshake
+        self._handshake_timeout_s = silence_limit_s(handshake_timeout_s)
+        self._asyncio_handshake_s = silence_limit_s(60.0)  # asyncio's own limit for a client
         self._client_contexts: dict[tuple[TlsConfig, str], FollowingContext] = {}
 
     def sharing_ports(self) -> Self:

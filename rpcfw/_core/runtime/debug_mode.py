@@ -29,7 +29,7 @@ def is_debugging() -> bool:
     return word in _ON
 
 
-def patience_s(timeout_s: float) -> float:
+def silence_limit_s(timeout_s: float) -> float:
     """Return how long to wait for a silent peer: `timeout_s`, or `math.inf` in debug mode."""
     return math.inf if is_debugging() else timeout_s
 

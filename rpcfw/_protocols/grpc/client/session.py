@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from rpcfw._core.limits import ConnectionLimits
-from rpcfw._core.runtime.debug_mode import BREAKPOINT_ADVICE, patience_s
+from rpcfw._core.runtime.debug_mode import BREAKPOINT_ADVICE, silence_limit_s
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import log_counts
@@ -203,7 +203,7 @@ class ClientSession(Http2Link):
             unsent = sum(map(self.unsent, awaited))
             remaining = len(awaited) + unsent + self._outflow.undelivered()
             if remaining < last_remaining:
-                give_up_at = now + patience_s(DELIVERY_STALL_S)
+                give_up_at = now + silence_limit_s(DELIVERY_STALL_S)
             last_remaining = remaining
             if now >= give_up_at:
                 self.unread -= awaited

@@ -11,7 +11,7 @@ import contextlib
 import math
 from collections.abc import Collection
 
-from rpcfw._core.runtime.debug_mode import patience_s
+from rpcfw._core.runtime.debug_mode import silence_limit_s
 from rpcfw._core.runtime.peer_timer import peer_timeout
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.connection import DELIVERY_STALL_S
@@ -88,7 +88,7 @@ class Delivery:
             if self._session.closed:
                 return False
         awaited = self.first_later_stream
-        is_read = await self._session.is_read_by_peer(patience_s(DELIVERY_STALL_S))
+        is_read = await self._session.is_read_by_peer(silence_limit_s(DELIVERY_STALL_S))
         if not is_read and not self._session.closed:
             self._warn_of_loss(f"it has not answered for {DELIVERY_STALL_S:g} s")
         if self.first_later_stream == awaited:  # there has been no further one-way call
