@@ -172,6 +172,95 @@ def test_the_one_way_calls_of_each_loop_arrive(run: Run, scheme: str) -> None:
             assert stock.noted.acquire(timeout=60)
 
 
+@rpcfw.service
+class Worker:
+    def __init__(self) -> None:
+        self.is_frozen, self.may_go_on = threading.Event(), threading.Event()
+        self.finished = threading.Semaphore(0)
+
+    async def freeze(self, ballast: bytes) -> None:
+        self.is_frozen.set()
+        self.may_go_on.wait()
+
+    @rpcfw.method(oneway=True)
+    async def work(self, ballast: bytes) -> None:
+        while not self.may_go_on.is_set():  # another thread sets it
+            await asyncio.sleep(0.01)
+        self.finished.release()
+
+
+@pytest.fixture(params=["tcp", "tls", "grpc", "grpcs", "tcp cluster", "grpcs cluster"])
+def busy(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: Any) -> Iterator[tuple[Worker, Worker]]:
+    """Provide a `Worker` and its stub. A client that waits for that server while it closes would hang."""
+    monkeypatch.setattr("rpcfw._protocols.native.session._LINGER_S", 3600)
+    monkeypatch.setattr("rpcfw._protocols.grpc.client.session._LINGER_S", 3600)
+    scheme, _, cluster = request.param.partition(" ")
+    transports = {**rpcfw.transport.default_transports()}
+    transports["tls"] = TlsTransport(write_certificate(trustme.CA(), tmp_path, "127.0.0.1"))
+    worker = Worker()
+    with rpcfw.blocking.serve(
+        worker,
+        listen=f"{'tcp' if scheme in ('tcp', 'grpc') else 'tls'}://127.0.0.1:0",
+        transports=transports,
+        protocols=[rpcfw.grpc.Grpc()],
+        limits=rpcfw.Limits(block_threshold_s=None),
+    ) as server:
+        url = f"{scheme}://127.0.0.1:{server.endpoint.port}"
+        options = rpcfw.ClusterOptions() if cluster else None
+        yield worker, rpcfw.connect(url, transports=transports, cluster=options).stub(Worker)
+        worker.may_go_on.set()
+
+
+def test_the_end_of_a_loop_does_not_wait_for_a_frozen_server(run: Run, busy: tuple[Worker, Worker]) -> None:
+    async def fill_the_socket() -> None:
+        calls.append(asyncio.ensure_future(stub.freeze(b"")))
+        await asyncio.to_thread(worker.is_frozen.wait)
+        calls.extend(asyncio.ensure_future(stub.freeze(bytes(900_000))) for _ in range(20))
+        await asyncio.sleep(0.02)
+
+    worker, stub = busy
+    calls: list[asyncio.Future[None]] = []
+    run(fill_the_socket())
+
+
+def test_the_end_of_a_loop_delivers_one_way_calls_but_does_not_await_their_handlers(
+    run: Run, busy: tuple[Worker, Worker], caplog: pytest.LogCaptureFixture
+) -> None:
+    async def pages() -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            await asyncio.sleep(0.01)  # the connection's own exit hook comes first
+            await send()
+
+    async def send() -> None:
+        for _ in range(20):
+            await stub.work(bytes(5000))
+
+    async def start() -> None:
+        await anext(unfinished)
+        await send()
+
+    worker, stub = busy
+    unfinished = pages()
+    run(start())
+    worker.may_go_on.set()
+    assert all(worker.finished.acquire(timeout=60) for _ in range(40))
+    assert [each.message for each in caplog.records if each.levelname == "WARNING"] == []
+
+
+def test_an_idle_client_reports_no_lost_call_at_the_end_of_its_loop(
+    run: Run, url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def note() -> None:
+        await stock.note()
+
+    monkeypatch.setattr("rpcfw._protocols.native.client.delivery._IDLE_S", 0)
+    stock = rpcfw.connect(url).stub(Stock)
+    run(note())
+    assert "may be lost" not in caplog.text
+
+
 def test_callbacks_work_on_each_loop(run: Run, url: str) -> None:
     async def ring() -> int:
         return await bell.ring(Seven())

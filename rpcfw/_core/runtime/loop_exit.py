@@ -25,7 +25,7 @@ class ExitHook:
     def __init__(self, method: Callable[[], Awaitable[None]]) -> None:
         self._method = weakref.WeakMethod(method)
         loop = asyncio.get_running_loop()
-        self._is_armed = not hasattr(loop, "start_task")  # only simulated loops have that
+        self._is_armed = not getattr(loop, "is_simulated", False)
         if self._is_armed:
             self._generator = self._wait_for_exit(loop, os.getpid())
             run_now(self._generator.asend(None))
@@ -49,7 +49,9 @@ class ExitHook:
     async def _run_last(self) -> None:
         task = asyncio.current_task()
         if task is None or not _closes_generator(task):
-            return  # the tasks of the other generators cannot be recognized either
+            # A task factory wraps coroutines, which hides the tasks that close the other generators. This hook
+            # cannot wait for them, and their cleanup code may still need the method's object.
+            return
         _hook_tasks.add(task)
         await asyncio.sleep(0)  # lets all hooks start, so that they do not wait for each other
         if others := [
@@ -67,5 +69,6 @@ def run_now(step: Coroutine[Any, Any, None]) -> None:
 
 
 def _closes_generator(task: asyncio.Task[Any]) -> bool:
-    """Return whether a task runs the `aclose()` of an async generator. The `types` module lacks that type."""
+    """Return whether a task runs the `aclose()` of an async generator."""
+    # Python does not export the class of the awaitable that `aclose()` returns, so compare its name.
     return type(task.get_coro()).__name__ == "async_generator_athrow"

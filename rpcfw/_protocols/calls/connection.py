@@ -14,6 +14,7 @@ from rpcfw._core.runtime.loop_exit import run_now
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw._protocols.calls.attempts import Repeater, next_attempt
 from rpcfw.errors import Code, Origin, RpcError
+from rpcfw.transport import Link
 from rpcfw.transport.outflow import PingProgress
 
 QUIET_S = 0.01
@@ -46,6 +47,11 @@ class PooledSession(Protocol):
     @property
     def reason(self) -> str:
         """The reason why the connection ended."""
+        ...
+
+    @property
+    def link(self) -> Link:
+        """The transport that carries the connection."""
         ...
 
     @property
