@@ -14,8 +14,8 @@ import queue
 import sys
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Iterator
-from typing import Any
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterable, Iterator
+from typing import Any, Self
 
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.runtime.greenlets import threads_are_greenlets
@@ -111,7 +111,7 @@ class Feed:
         has_python_next = inspect.isfunction(getattr(type(self._items), "__next__", None))
         self.is_callers = not (in_thread or has_python_next or hasattr(items, "fileno"))
 
-    async def items(self) -> AsyncIterator[Any]:
+    async def items(self) -> AsyncGenerator[Any, None]:
         """Yield the items of the sync iterable asynchronously, without blocking the event loop."""
         loop = asyncio.get_running_loop()
         if not self.is_callers:  # a daemon thread, so that a blocked read does not prevent exit
@@ -158,15 +158,40 @@ def feed_of(method: MethodSpec, arguments: tuple[Any, ...], *, in_thread: bool =
     return None
 
 
-def with_feed(method: MethodSpec, arguments: tuple[Any, ...], feed: Feed | None) -> tuple[Any, ...]:
-    """Return the arguments with the items of `feed` as their stream.
-
-    Call this on the event loop. Like a task, an async generator must not be freed by the caller: see `thread_calls`.
-    """
+@contextlib.contextmanager
+def with_feed(method: MethodSpec, arguments: tuple[Any, ...], feed: Feed | None) -> Iterator[tuple[Any, ...]]:
+    """Provide the arguments with the items of `feed` as their stream. Use this on the event loop, around the call."""
     if feed is None:
-        return arguments
+        yield arguments
+        return
+    items = _LentItems(feed.items())
     pairs = zip(method.parameters, arguments, strict=True)
-    return tuple(feed.items() if parameter.is_stream else value for parameter, value in pairs)
+    try:
+        yield tuple(items if parameter.is_stream else value for parameter, value in pairs)
+    finally:
+        items.generator = None
+
+
+class _LentItems:
+    """Stands in for an async generator during a call, so that the traceback of an error does not keep it alive.
+
+    Like a task, an async generator must not be freed by the caller: see `thread_calls`.
+    """
+
+    def __init__(self, generator: AsyncGenerator[Any, None]) -> None:
+        self.generator: AsyncGenerator[Any, None] | None = generator
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __anext__(self) -> Awaitable[Any]:
+        if self.generator is None:
+            raise RuntimeError("cannot read a stream argument after its call has ended")
+        return anext(self.generator)
+
+    async def aclose(self) -> None:
+        if self.generator is not None:
+            await self.generator.aclose()
 
 
 def _answer(

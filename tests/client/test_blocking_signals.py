@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import sys
 import threading
+import traceback
 import weakref
 from collections.abc import AsyncIterator
 
@@ -105,3 +107,38 @@ def test_the_generator_of_an_upload_is_freed_on_the_event_loop(method):
     with rpcfw.blocking.connect("mem://unused", middleware=[lambda _: answer]) as client:
         assert list(getattr(client.stub(Numbers), method)([1, 2])) == []
     assert freed_by == ["rpcfw-client"]
+
+
+@rpcfw.service
+class Rejecting:
+    async def total(self, numbers: AsyncIterator[int]) -> int:
+        await anext(numbers)
+        raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, "no")
+
+
+def passing_on(handler):
+    async def pass_on(call):
+        return await handler(call)
+
+    return pass_on
+
+
+@pytest.mark.parametrize("numbers", [[1], range(10**9)], ids=["ended", "endless"])
+def test_freeing_the_error_of_an_upload_runs_no_python_code(numbers):
+    functions = []
+    with (
+        rpcfw.blocking.serve(Rejecting()) as server,
+        rpcfw.blocking.connect(server.endpoint, middleware=[passing_on]) as client,
+    ):
+        try:
+            client.stub(Rejecting).total(numbers)
+        except rpcfw.RpcError as error:
+            kept = error
+    variables = {
+        frame.f_code.co_name: [*frame.f_locals] for frame, _ in traceback.walk_tb(kept.__traceback__.tb_next)
+    }
+    assert "call" in variables["pass_on"]  # the application's frames stay intact for a debugger
+    sys.setprofile(lambda frame, event, _: event == "call" and functions.append(frame.f_code.co_qualname))
+    del kept
+    sys.setprofile(None)
+    assert functions == []
