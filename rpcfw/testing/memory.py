@@ -14,7 +14,7 @@ from msgspec import UNSET, UnsetType
 
 import rpcfw
 from rpcfw import Server as _Server  # noqa: F401  # loads the internal packages before their submodules
-from rpcfw._core.idempotency_keys import is_replicated_service
+from rpcfw._core.idempotency_keys import REPLICATED, is_replicated_service
 from rpcfw._server.lifespan import Lifespans
 from rpcfw._server.served_methods import services_of
 from rpcfw._server.skeleton import allow_missing_methods
@@ -50,6 +50,7 @@ async def in_memory(  # noqa: PLR0913  # independent options
     The server runs in development mode, so the client receives the tracebacks of unexpected errors. A fake can
     implement only some methods of its interface. Calls of the others fail with UNIMPLEMENTED. A replicated service
     runs as the only member of its cluster, with its log in memory, and cannot share the server with other services.
+    Its mocks, undecorated subclasses and objects with a patched method run as ordinary services instead.
 
     Args:
         *implementations: the service implementations, as for `rpcfw.serve`.
@@ -106,17 +107,38 @@ async def in_memory(  # noqa: PLR0913  # independent options
 
 def _serve(*implementations: Any, middleware: Sequence[rpcfw.Middleware], **settings: Any) -> rpcfw.Server:
     """Create the server of a test that has no `Transactions` object."""
-    specs = [spec for _, spec in services_of(implementations)]
-    if replicated := [spec.name for spec in specs if is_replicated_service(spec)]:
+    services = services_of(implementations)
+    if members := [spec.name for service, spec in services if _needs_member(service, spec)]:
         if len(implementations) > 1:
             raise ValueError(
-                f"{replicated[0]} is replicated, so it needs its own server; serve it in another block"
+                f"{members[0]} is replicated, so it needs its own server; serve it in another block"
             )
         return _serve_member(*implementations, middleware=middleware, **settings)
-    markers = [marker for spec in specs for method in spec.methods.values() for marker in method.markers]
-    if steps := {type(marker) for marker in markers if marker._is_internal}:
+    markers = [
+        marker for _, spec in services for method in spec.methods.values() for marker in method.markers
+    ]
+    if steps := {type(marker) for marker in markers if _is_step(marker)}:
         middleware = [*middleware, _RejectSteps(*steps)]
+    if replicated := {type(marker) for marker in markers if marker.schema_name == REPLICATED}:
+        middleware = [*middleware, _StandIn(*replicated)]
     return rpcfw.serve(*implementations, middleware=middleware, **settings)
+
+
+def _is_step(marker: rpcfw.Marker) -> bool:
+    """Return whether a marker declares a step of a transaction, without importing `rpcfw.transactions`."""
+    return marker._is_internal
+
+
+def _needs_member(service: object, spec: rpcfw.ServiceSpec) -> bool:
+    """Return whether a class or object is a real replicated service, and not a mock, a fake or a patched object."""
+    if not is_replicated_service(spec):
+        return False
+    from rpcfw.raft.services.declaration import is_replicated
+
+    if isinstance(service, type):
+        return True
+    is_patched = any(method.attribute in vars(service) for method in spec.methods.values())
+    return is_replicated(type(service)) and not is_patched
 
 
 def _serve_member(service: object, **settings: Any) -> rpcfw.Server:
@@ -138,13 +160,22 @@ def _serve_member(service: object, **settings: Any) -> rpcfw.Server:
     return server
 
 
-class _RejectSteps:
-    """A middleware that stands in for `Transactions`, so that a service with steps can start without a database."""
+class _StandIn:
+    """A middleware that claims some markers, so that a server starts without the part that implements them."""
 
     _is_built_in = True
 
     def __init__(self, *markers: type[rpcfw.Marker]) -> None:
         self.handles = markers
+
+    def __call__(self, handler: rpcfw.Handler) -> rpcfw.Handler:
+        return handler
+
+
+class _RejectSteps(_StandIn):
+    """Stands in for `Transactions`, so that a service with steps can start without a database."""
+
+    _is_built_in = True
 
     def __call__(self, handler: rpcfw.Handler) -> rpcfw.Handler:
         async def reject(call: rpcfw.Call) -> None:

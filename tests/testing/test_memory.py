@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Protocol
+from unittest import mock
 
 import pytest
 
@@ -145,3 +146,30 @@ async def test_a_replicated_service_needs_its_own_block():
     async with in_memory(Greeter()) as first, in_memory(Counter()) as second:
         assert await first.stub(Greeter).hello() == "Hello!"
         assert await second.stub(Counter).add(1) == 1
+
+
+async def test_a_mock_of_a_replicated_service_can_share_its_server():
+    counter = mock.create_autospec(Counter, instance=True)
+    counter.add.return_value = 9
+    async with in_memory(counter, Greeter()) as client:
+        assert await client.stub(Counter).add(2) == 9
+    counter.add.assert_awaited_once()
+
+
+async def test_a_fake_can_subclass_a_replicated_service():
+    class Fake(Counter):
+        async def add(self, amount: int) -> int:
+            self.value = -amount
+            return self.value
+
+    async with in_memory(Fake()) as client:
+        assert await client.stub(Counter).add(2) == -2
+        assert await client.stub(Counter).get() == -2
+
+
+@pytest.mark.parametrize(("method", "arguments"), [("get", ()), ("add", (2,))])
+async def test_a_patched_method_of_a_replicated_object_is_served(method, arguments):
+    counter = Counter()
+    with mock.patch.object(counter, method, return_value=9):
+        async with in_memory(counter) as client:
+            assert await getattr(client.stub(Counter), method)(*arguments) == 9
