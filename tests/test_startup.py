@@ -1,5 +1,6 @@
 """Pins what a process imports, and when: a client only what it uses, and a server everything before it listens."""
 
+import os
 import subprocess
 import sys
 import textwrap
@@ -203,3 +204,33 @@ def test_a_server_has_nothing_left_to_import_once_it_listens(run):
         with rpcfw.blocking.connect(url) as client:
             print(*client.stub(Shop).imports())
     """)
+
+
+def test_the_names_for_handlers_and_errors_need_no_import_once_a_client_exists(run):
+    assert not run("""
+        rpcfw.connect(url)
+        modules = {*sys.modules}
+        rpcfw.current_call, rpcfw.with_options, rpcfw.aclosing, rpcfw.detached, rpcfw.metadata_values
+        rpcfw.set_reply_metadata, rpcfw.as_result, rpcfw.mark_started, rpcfw.wait_started, rpcfw.Principal
+        print(*imported_since(modules))
+    """)
+
+
+@pytest.mark.parametrize(
+    ("first_line", "check"),
+    [
+        ("import rpcfw", "{*rpcfw._imports._deferred} <= {*sys.modules}"),
+        ("", "'rpcfw' not in sys.modules"),
+    ],
+    ids=["used", "only installed"],
+)
+def test_pytest_imports_the_deferred_modules_before_a_test_can_patch_anything(tmp_path, first_line, check):
+    (tmp_path / "test_it.py").write_text(f"{first_line}\nimport sys\ndef test_it(): assert {check}\n")
+    command = [sys.executable, "-m", "pytest", "-p", "pytest_rpcfw", str(tmp_path)]
+    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stdout
+
+
+def test_creating_a_server_without_services_imports_the_deferred_modules(run):
+    assert not run("rpcfw.serve(); print(*{*rpcfw._imports._deferred} - {*sys.modules})")

@@ -4,8 +4,8 @@ An async test that uses the `simulation` fixture runs as a scenario on a simulat
 `virtual_clock` runs on an event loop in virtual time. Both look like synchronous tests to pytest and other plugins.
 One that uses only `rpcfw_memory` runs on a real event loop, which this plugin creates if no other plugin does.
 
-pytest loads this plugin in every project that has rpcfw installed. It therefore imports rpcfw only when a fixture is
-used, and a project's own fixtures or markers with the same names take precedence.
+pytest loads this plugin in every project that has rpcfw installed. It therefore imports rpcfw only if the tests use
+it, and a project's own fixtures or markers with the same names take precedence.
 """
 
 from __future__ import annotations
@@ -195,6 +195,12 @@ def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
         if isinstance(item, pytest.Function):
             _wrap_if_simulated(item)
     return made
+
+
+def pytest_collection_finish() -> None:
+    """Import the rest of rpcfw if the tests use it. A module that loads in a test would keep that test's patches."""
+    if (imports := sys.modules.get("rpcfw._imports")) is not None:
+        imports.load_deferred()
 
 
 def _wrap_if_simulated(item: pytest.Function) -> None:
