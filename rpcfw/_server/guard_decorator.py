@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
 from collections.abc import Callable
 from typing import Any
@@ -18,8 +17,10 @@ from rpcfw._core.interface.dependencies import (
     name_of,
 )
 from rpcfw._core.interface.guards import guarded
-from rpcfw._core.interface.markers import Guard, guard_unserved, is_remote
-from rpcfw._core.principal import replicating
+from rpcfw._core.interface.markers import (
+    Guard,
+    is_remote,
+)
 from rpcfw.errors import InterfaceError
 
 
@@ -30,35 +31,24 @@ class _CheckedGuard(Guard):
     __repr__ = Guard.__repr__
 
     def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        problem = f"{name_of(function)} is not a remote method, so {self!r} has no effect; move it to one"
         is_in_class = "." in name_of(function).rpartition("<locals>.")[2]
         first = next(iter(signature_of(function).parameters.values()), None)
         may_take_self = first is not None and (first.name == "self" or first.kind is first.VAR_POSITIONAL)
         if not (is_in_class or may_take_self):
-            raise self._misplaced(function)
+            raise InterfaceError(problem)
+
         # Any class could later become a base of a service, so a misplaced guard on a method only shows when it is
         # called.
-        return guarded(function, functools.partial(self._check, function))
+        def check(instance: object = None, *_: Any) -> None:
+            call = serving()
+            if call is None:  # a direct call outside a server, as in a unit test
+                return
+            call_has_same_guard = self in call.method.markers
+            if not call_has_same_guard and not is_remote(type(instance), function):
+                raise InterfaceError(problem)
 
-    def _wrap_methods(self, cls: type) -> None:
-        guard_unserved(cls, self, self._check_unserved)
-
-    def _check_unserved(self, function: Callable[..., Any], instance: object) -> None:
-        # A logged Raft command must have the same outcome whenever it is applied.
-        if replicating.get(None) is None:
-            self._check(function, instance)
-
-    def _check(self, function: Callable[..., Any], instance: object = None, *_: Any) -> None:
-        call = serving()
-        if call is None:  # a direct call outside a server, as in a unit test
-            return
-        call_has_same_guard = self in call.method.markers
-        if not call_has_same_guard and not is_remote(type(instance), function):
-            raise self._misplaced(function)
-
-    def _misplaced(self, function: Callable[..., Any]) -> InterfaceError:
-        return InterfaceError(
-            f"{name_of(function)} is not a remote method, so {self!r} has no effect; move it to one"
-        )
+        return guarded(function, check)
 
 
 def _dependency_in(annotation: object) -> Dependency | None:

@@ -10,7 +10,7 @@ from rpcfw._core.call import Handler
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface import CallKind, MethodSpec, Parameter
 from rpcfw._core.interface.dependencies import dependencies_of
-from rpcfw._core.interface.guards import checks_of, unguarded
+from rpcfw._core.interface.guards import unguarded
 from rpcfw._core.interface.implementation.lineage import is_concrete_method, lineage_of, member_of
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.spec import Inherited
@@ -51,8 +51,7 @@ def follow_ups_of(
                 f"{method.path} needs a method with @{name}({method.attribute}) in {type(service).__qualname__}"
             )
         check_async(getattr(service, attribute))
-        follow_up = getattr(service, attribute)
-        if unguarded(follow_up) is not follow_up and checks_of(follow_up):
+        if unguarded(follow_up := getattr(service, attribute)) is not follow_up:
             raise InterfaceError(
                 f"only the coordinator calls {attribute}, so it cannot have an access rule; move the rule to "
                 f"{method.attribute}, and set the coordinator's role with Transactions(role=...)"
