@@ -216,7 +216,6 @@ class ConfigSnapshot(Generic[T]):
         variables: dict[str, tuple[str, Variable]] = {}
         files = document.files if isinstance(document, Folder) else {name: document}
         for file, part in files.items():
-            self._check_section(file, part)
             own = {key: (file, value) for key, value in part.items() if isinstance(value, Variable)}
             variables |= own
             if self._add_tables(file, {key: value for key, value in part.items() if key not in own}):
@@ -224,18 +223,6 @@ class ConfigSnapshot(Generic[T]):
         for variable, (source, value) in variables.items():
             if self._add_variable(source, variable, value):
                 self._variables.append((self._layers[-1], variable, value))
-
-    def _check_section(self, file: str, document: dict[str, Any]) -> None:
-        """Report a setting at the top level of a document that lacks this class's section."""
-        tables = {folded(key).partition(".")[0] for key in document}
-        if not self._section or folded(self._section[0]) in {"rpcfw", *tables}:
-            return
-        section = ".".join(self._section)
-        reason = f"ignored; move it into the table {section}, or add that table, which can be empty"
-        for key, value in document.items():
-            if folded(key) in self._model.model_fields and not isinstance(value, dict | Variable):
-                self._section_typos.append(ConfigError(file, key, reason))
-                warn_once(file, key, reason)
 
     def _find_placeholders(self, layer: Layer) -> None:
         name, values = layer

@@ -467,17 +467,8 @@ def test_a_url_that_is_set_on_purpose_overrides_a_file(name, in_file, url, monke
     assert getattr(Config(model, save("a.yaml", document)).current, name) == url
 
 
-@pytest.mark.parametrize("format", DUMP)
-def test_a_setting_outside_its_missing_section_is_rejected(format, caplog):
-    path = save(f"a.{format}", DUMP[format]({"price": 1}))
-    with pytest.raises(ConfigError, match="move it into the table shop, or add that table"):
-        Config(Shop, path, section="shop").explain()
-    # The setting may be meant for another class, which is only a warning if this one has other sources.
-    assert Config(Shop, path, write("json", "shop/price", 2), section="shop").current.price == 2
-    assert "ignored; move it into the table shop" in caplog.text
-
-
-@pytest.mark.parametrize("document", [{"price": 1, "shop": {}}, {"days": 1}, {"database": {"host": "a"}}])
-def test_settings_of_other_classes_need_no_section(document):
-    shop = Config(Shop, save("shared.toml", tomlkit.dumps(document)), section="shop").current
-    assert (shop.price, shop.database.host) == (0, "db")
+def test_a_setting_at_the_top_level_may_belong_to_another_class(caplog):
+    overlay = save("overlay.toml", "price = 1")
+    assert Config(Shop, overlay, section="shop").current.price == 0
+    assert Config(Shop, write("json", "shop/price", 2), overlay, section="shop").current.price == 2
+    assert not caplog.records
