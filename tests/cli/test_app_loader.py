@@ -246,6 +246,9 @@ async def test_a_class_that_other_code_may_protect_is_only_served_by_name(
         "from rpcfw.auth import Login",
         "mine = Mine()\nmine.limit = 1\ndef main():\n    rpcfw.serve(mine, listen='mem://mine')",
         "async def main():\n    async with Mine() as mine, rpcfw.serve(mine):\n        print(await mine.one())",
+        "def show(mine):\n    print(mine)\ndef main():\n    mine = Mine()\n    rpcfw.serve(mine)",
+        "def ask():\n    mine = client.stub(Mine)\n    print(mine)\ndef main():\n    mine = Mine()",
+        "mine = Mine()\ndef show(mine):\n    print(mine)",
     ],
 )
 async def test_a_class_that_no_other_code_receives_is_served(tmp_path: Path, ending: str) -> None:
@@ -263,6 +266,11 @@ async def test_a_class_that_no_other_code_receives_is_served(tmp_path: Path, end
         ("services = [Mine()]; protected(*services)", "services to protected()"),
         ("app.service = Mine(); protected(app.service)", "app.service to protected()"),
         ("protected(create())\ndef create():\n    mine = Mine()\n    return mine", "create() to protected()"),
+        ("protected(mine)\nmine = Mine()", "mine to protected()"),
+        ("protected(mine)\ndef create():\n    global mine\n    mine = Mine()", "mine to protected()"),
+        ("protected(mine)\n    def other():\n        mine = 1\nmine = Mine()", "mine to protected()"),
+        ("def start(): protected(mine)\n    mine = Mine()", "mine to protected()"),
+        ("def start(mine=mine): protected(mine)\n    mine = Mine()", "mine to protected()"),
     ],
 )
 async def test_an_object_that_may_reach_other_code_is_only_served_by_name(
