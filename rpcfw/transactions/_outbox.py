@@ -190,6 +190,7 @@ def _body_of(declared: object, message: object) -> bytes:
     if not any(node.holds(is_untagged) for node in (plan.node, *wire_types(plan.node))):
         return body
     # A stored name ties the message to the name of a class, so members are only named if the copy has other ones.
+    # Their order counts, because two unions can swap members. A set that only changes its order is named needlessly.
     encode_named = plan_of(declared, reveal=True, stored=True).encode
     named = joined(encode_named(message))
     if _member_names_in(named) == _member_names_in(joined(encode_named(copy))):
@@ -199,14 +200,14 @@ def _body_of(declared: object, message: object) -> bytes:
 
 
 def _member_names_in(body: bytes) -> list[str]:
-    """Return the sorted names of the members of untagged unions in an encoded message."""
+    """Return the names of the members of untagged unions, in their order in an encoded message."""
     names: list[str] = []
 
     def collect(pairs: list[tuple[object, object]]) -> None:
         names.extend(str(value) for key, value in pairs if key == MEMBER_KEY)
 
     unpackb(body, strict_map_key=False, object_pairs_hook=collect)
-    return sorted(names)
+    return names
 
 
 async def change_messages(store: Store, action: str, ids: Sequence[str], *, may_drop: bool) -> None:

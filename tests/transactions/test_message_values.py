@@ -51,6 +51,15 @@ async def test_the_member_of_an_untagged_union_is_kept(file):
     assert await delivered(file, list[Entry], *messages) == messages
 
 
+async def test_two_members_do_not_swap(file):
+    class Transfer(BaseModel):
+        source: Deposit | Withdrawal
+        target: Withdrawal | Deposit
+
+    message = Transfer(source=Withdrawal(cents=5), target=Deposit(cents=5))
+    assert await delivered(file, Transfer, message) == [message]
+
+
 async def test_text_and_uuids_keep_their_classes(file):
     key = uuid.UUID(int=7)
     messages = [Lookup(key), Lookup(str(key)), Lookup("$member")]
