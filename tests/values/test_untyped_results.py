@@ -5,6 +5,7 @@ import dataclasses
 import datetime
 import json
 from typing import Any
+from unittest import mock
 
 import httpx
 import msgspec
@@ -19,6 +20,7 @@ from rpcfw._core.codec import json_encoder
 from rpcfw._core.interface import spec_of
 from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache, Outcome
+from rpcfw.middleware.idempotency.store import MemoryIdempotencyStore
 from tests.support.one_tenant import one_tenant_cache
 
 
@@ -195,3 +197,20 @@ async def test_a_replay_of_a_binary_response_has_the_same_json_as_a_new_one(decl
         await post(accept="application/msgpack")
         replay = await post()
     assert (replay.json(), runs) == ({"data": [json.loads(json_encoder(Payment)(PAYMENT))]}, [1])
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_a_native_server_only_copies_a_result_for_json_if_its_store_may_be_shared(is_shared):
+    @rpcfw.service
+    class Shop:
+        async def run(self) -> Any:
+            return PAYMENT
+
+    cache = IdempotencyCache(store=MemoryIdempotencyStore() if is_shared else None, scope=lambda call: None)
+    with mock.patch("rpcfw.middleware.idempotency.cache.encode_copy_for_json", return_value=b"") as encode:
+        async with (
+            rpcfw.serve(Shop(), middleware=[cache]) as server,
+            rpcfw.connect(server.endpoint) as client,
+        ):
+            await client.stub(Shop).with_options(metadata={":key": "k"}).run()
+    assert encode.called == is_shared
