@@ -111,7 +111,8 @@ class KubernetesRegistry:
         self._problems = Problems(lambda _: None)
         self._tasks = Tasks()
         self._slices: dict[str, SelectedSlices] = {}  # by Kubernetes Service
-        self._other_ports: dict[str, set[str]] = {}  # by Kubernetes Service
+        # The ports seen beside `rpc`, by Kubernetes Service. They outlive a watch, so that a later one avoids them too.
+        self._other_ports: dict[str, set[str]] = {}
         self._pods: dict[str, PodList] = {}  # by rpcfw service
 
     @classmethod
