@@ -341,6 +341,7 @@ def alive() -> Counter[str]:
     for each in gc.get_objects():
         if issubclass(type(each), abc.ABCMeta):
             each._abc_caches_clear()
+    del each  # the last object may be garbage, and would keep a whole server alive
     gc.collect()
     # modules may refer to objects that they have freed and keep for reuse
     objects = [each for each in gc.get_objects() if type(each) is not ModuleType]
