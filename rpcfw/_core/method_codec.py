@@ -28,7 +28,6 @@ from rpcfw._core.hints import UnresolvedAnnotation
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.markers import is_service
 from rpcfw._core.interface.spec import CallKind, MethodSpec
-from rpcfw._core.references import ReferenceType
 from rpcfw._core.result_copy import encode_copy
 from rpcfw._core.tree import Node, Record, Reference, node_of
 from rpcfw._core.tree.ignored import check_constraints, check_exclusions, check_methods, check_tables
@@ -249,12 +248,6 @@ def _signature_nodes(spec: MethodSpec) -> list[Node]:
     return [node_of(spec.result), *(node_of(each.type) for each in spec.parameters)]
 
 
-def references_of(spec: MethodSpec) -> list[ReferenceType]:
-    """Return each ``Ref[...]`` in the types of a method's result and parameters."""
-    parts = (part for node in _signature_nodes(spec) if node.holds(Reference) for part in node.walk())
-    return [part.cls for part in parts if isinstance(part, Reference)]
-
-
 def _check_declarations(spec: MethodSpec) -> None:
     """Raise TypeError for an exclusion, a constraint, a validator or a serializer that would have no effect."""
     for reply in map(node_of, (spec.result, *spec.raises)):
@@ -272,7 +265,8 @@ def _check_references(spec: MethodSpec) -> None:
         raise InterfaceError(
             f"{spec.path}: a declared error cannot contain a reference; return it in the result"
         )
-    for reference in references_of(spec):
+    parts = (part for node in _signature_nodes(spec) if node.holds(Reference) for part in node.walk())
+    for reference in (part.cls for part in parts if isinstance(part, Reference)):
         if not is_service(reference.interface):
             raise InterfaceError(
                 f"{spec.path}: {reference!r} requires a service; put @rpcfw.service on {reference.interface_name}"

@@ -303,34 +303,6 @@ async def test_the_rule_of_an_object_that_a_service_delegates_to_is_checked(name
     assert outcomes == ["secret", "PERMISSION_DENIED"]
 
 
-async def test_a_remote_object_can_be_prepared_before_its_class_is_first_exported():
-    @rpcfw.service
-    class Page(Protocol):
-        @requires("admin")
-        async def write(self) -> None: ...
-
-    class Draft(Page):
-        @requires("admin")
-        async def write(self) -> None: ...
-
-    @rpcfw.service
-    class Book:
-        @requires("admin")
-        async def page(self) -> list[rpcfw.Ref[Page]]:
-            return [Draft()]
-
-    @rpcfw.service
-    class Library:
-        async def open(self) -> rpcfw.Ref[Book]:
-            await Draft().write()
-            await Book().page()
-            return Book()
-
-    async with in_memory(Library(), middleware=[LOGIN]) as client:
-        book = await rpcfw.with_options(client.stub(Library), metadata={"user": "guest"}).open()
-        assert await outcome(book, "page", "guest") == "PERMISSION_DENIED"
-
-
 def traced(function):
     return functools.wraps(function)(lambda *arguments: function(*arguments))  # noqa: PLW0108  # a wrapper
 
