@@ -169,6 +169,17 @@ def test_a_service_that_is_a_dict_is_not_copied_without_its_items():
         copied(table)
 
 
+class Members(set):
+    pass
+
+
+def test_a_service_that_is_a_set_is_not_copied_without_its_items():
+    members = Members("a")
+    members.connection = threading.local()
+    with pytest.raises(TypeError, match="items of Members"):
+        copied(members)
+
+
 def test_a_mapped_file_that_getstate_omits_is_not_read(monkeypatch, tmp_path):
     reads, served = [], Reloaded()
     served.table = np.memmap(tmp_path / "table", mode="w+", shape=2 << 20)
