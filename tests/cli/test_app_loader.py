@@ -267,6 +267,8 @@ async def test_a_class_that_no_other_code_receives_is_served(tmp_path: Path, end
         ("app.service = Mine(); protected(app.service)", "app.service to protected()"),
         ("protected(create())\ndef create():\n    mine = Mine()\n    return mine", "create() to protected()"),
         ("protected(mine)\nmine = Mine()", "mine to protected()"),
+        ("protected(mine)\nmine = None if __doc__ else Mine()", "mine to protected()"),
+        ("protected({1: mine})\nmine = Mine()", "mine to protected()"),
         ("protected(mine)\ndef create():\n    global mine\n    mine = Mine()", "mine to protected()"),
         ("protected(mine)\n    def other():\n        mine = 1\nmine = Mine()", "mine to protected()"),
         ("def start(): protected(mine)\n    mine = Mine()", "mine to protected()"),
