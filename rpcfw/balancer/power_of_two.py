@@ -19,6 +19,7 @@ import math
 import random
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_number
@@ -86,7 +87,7 @@ class PowerOfTwo(RandomStart):
         self._pairs: Sequence[_Pair] = ()  # precomputed pairs for `_cached_nodes`
         self._last_missed: Sequence[Node] = ()
         self._misses = 0
-        self._bounds = Derived(_weight_bounds, _MAX_WEIGHED_SEQUENCES)
+        self._weighted = Derived(_weigh, _MAX_WEIGHED_SEQUENCES)
 
     def use_clock(self, clock: Callable[[], float]) -> None:
         """Set the clock, unless one was passed to the constructor. See `ClockAware`."""
@@ -109,9 +110,9 @@ class PowerOfTwo(RandomStart):
         If the weights differ, that is a single pair, drawn for this pick. Otherwise it is all pairs, which are cached,
         or none if there are too many nodes or `nodes` has not been used often enough.
         """
-        bounds = self._bounds.of(nodes)
-        if bounds:
-            return (self._draw_by_weight(nodes, bounds),)
+        weighted = self._weighted.of(nodes)
+        if weighted is not None:
+            return (self._draw_by_weight(weighted),)
         self._misses += 1
         # Only cache a sequence that keeps missing, because a router may create a new one for each call.
         if nodes is not self._last_missed:
@@ -119,7 +120,7 @@ class PowerOfTwo(RandomStart):
         elif self._misses >= _MISSES_BEFORE_REBUILD:
             self._cached_nodes, self._pairs = nodes, ()
             self._last_missed, self._misses = (), 0
-            self._bounds.clear()  # it gets no more lookups, so it would keep removed nodes alive
+            self._weighted.clear()  # it gets no more lookups, so it would keep removed nodes alive
             if 1 < len(nodes) <= _MAX_PAIRED_NODES:
                 self._pairs = [
                     (one, two, one.statistics, two.statistics)
@@ -128,8 +129,9 @@ class PowerOfTwo(RandomStart):
             return self._pairs
         return ()
 
-    def _draw_by_weight(self, nodes: Sequence[Node], bounds: Sequence[int]) -> _Pair:
-        """Draw one node by weight, and any other. Node `i` owns the integers from `bounds[i]` up to `bounds[i + 1]`."""
+    def _draw_by_weight(self, weighted: _WeightedNodes) -> _Pair:
+        """Draw one node by weight, and any other."""
+        nodes, bounds = weighted
         first = bisect_right(bounds, int(self._random() * bounds[-1])) - 1
         # A negative index counts from the end, so this reaches every other node.
         second = first - 1 - int(self._random() * (len(nodes) - 1))
@@ -184,12 +186,20 @@ class PowerOfTwo(RandomStart):
         return self.pick(weighted, call) if weighted else fallback
 
 
-def _weight_bounds(nodes: Sequence[Node]) -> Sequence[int]:
-    """Return the running totals of the registered weights, from 0, or nothing if a uniform draw is as good."""
-    weights = [node.endpoint.weight for node in nodes if node.endpoint.weight]
+class _WeightedNodes(NamedTuple):
+    """The nodes with a registered weight. Node `i` owns the integers from `bounds[i]` up to `bounds[i + 1]`."""
+
+    nodes: Sequence[Node]
+    bounds: Sequence[int]
+
+
+def _weigh(nodes: Sequence[Node]) -> _WeightedNodes | None:
+    """Return the nodes to draw from, or None if their weights are equal."""
+    positive = [node for node in nodes if node.endpoint.weight]
+    weights = [node.endpoint.weight for node in positive]
     if len(set(weights)) < 2:
-        return ()
-    return list(itertools.accumulate((node.endpoint.weight for node in nodes), initial=0))
+        return None
+    return _WeightedNodes(positive, list(itertools.accumulate(weights, initial=0)))
 
 
 def _is_idle(node: Node) -> bool:

@@ -103,7 +103,7 @@ def test_two_slow_heavy_nodes_are_compared_with_the_light_ones() -> None:
 
 def test_the_weights_of_alternating_services_are_read_once(monkeypatch) -> None:
     scans = []
-    monkeypatch.setattr("rpcfw.balancer.power_of_two._weight_bounds", lambda nodes: scans.append(nodes) or ())
+    monkeypatch.setattr("rpcfw.balancer.power_of_two._weigh", scans.append)
     clock = Clock()
     balancer, services = new(clock), [fleet(100, 100, 100) for _ in range(5)]
     for number in range(2_000):
