@@ -23,6 +23,7 @@ OF_LIBRARIES = {
     *("_fields", "_make", "_missing_", "_boundary_"),  # named tuples and enums
     *("_json_serializer", "_sa_original_init"),  # SQLAlchemy
     *("_instance", "_filter", "_propagators"),  # OpenTelemetry
+    *("_all_metric_readers", "_metric_producers", "_instrument_class_temporality"),  # its SDK
     *("_ssl_protocol", "_transport", "_event_loop_policy"),  # asyncio
     "_nest_patched",  # nest_asyncio
 }
