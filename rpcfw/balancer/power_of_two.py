@@ -5,8 +5,8 @@ node (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 200
 latency multiplied by the calls in progress. The rule that picks a node once it has been idle for 3 seconds comes from
 go-kratos (selector/p2c).
 
-If the registered weights differ, the first node is drawn by weight, because a uniform draw gives one of N nodes at most
-2/N of the calls. The second is not, or two slow heavy nodes would mostly be compared with each other.
+A uniform draw gives one of N nodes at most 2/N of the calls. If the registered weights ask for more, the first node is
+drawn by weight. The second is not, or two slow heavy nodes would mostly be compared with each other.
 
 Between idle nodes that have no latency from the last `force_s` seconds, the balancer picks at random by weight. With
 more than 64 nodes, those shares are approximate.
@@ -107,8 +107,8 @@ class PowerOfTwo(RandomStart):
     def _pairs_of(self, nodes: Sequence[Node]) -> Sequence[_Pair]:
         """Return the pairs to choose from, for a sequence that is not the cached one.
 
-        If the weights differ, that is a single pair, drawn for this pick. Otherwise it is all pairs, which are cached,
-        or none if there are too many nodes or `nodes` has not been used often enough.
+        If the weights require it, that is a single pair, drawn for this pick. Otherwise it is all pairs, which are
+        cached, or none if there are too many nodes or `nodes` has not been used often enough.
         """
         weighted = self._weighted.of(nodes)
         if weighted is not None:
@@ -194,12 +194,26 @@ class _WeightedNodes(NamedTuple):
 
 
 def _weigh(nodes: Sequence[Node]) -> _WeightedNodes | None:
-    """Return the nodes to draw from, or None if their weights are equal."""
+    """Return the nodes to draw from, or None to draw uniformly from all of them."""
     positive = [node for node in nodes if node.endpoint.weight]
     weights = [node.endpoint.weight for node in positive]
     if len(set(weights)) < 2:
         return None
-    return _WeightedNodes(positive, list(itertools.accumulate(weights, initial=0)))
+    if _favors_light_nodes(weights):
+        return _WeightedNodes(positive, list(itertools.accumulate(weights, initial=0)))
+    if len(positive) < len(nodes):  # a node would win against those of weight 0, however light it is
+        return _WeightedNodes(positive, range(len(positive) + 1))
+    return None
+
+
+def _favors_light_nodes(weights: Sequence[int]) -> bool:
+    """Return whether the lightest nodes would form both halves of a uniform pair more often than their share."""
+    total = sum(weights)
+    all_pairs = math.comb(len(weights), 2)
+    for count, weight in enumerate(itertools.accumulate(sorted(weights)), start=1):
+        if math.comb(count, 2) * total > weight * all_pairs:
+            return True
+    return False
 
 
 def _is_idle(node: Node) -> bool:
