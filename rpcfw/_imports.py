@@ -4,7 +4,7 @@ rpcfw imports most of its modules on first use. If that happens in a test that p
 patch removes them again. A later import would then create a second copy of each class, and break `isinstance`.
 
 A client only imports what it uses, so that a script starts quickly. A server imports the rest before it listens
-(`load_deferred`). What an error path needs is never deferred, because an import fails when descriptors have run out.
+(`load_deferred`). Error handling never imports, because an import fails when descriptors have run out.
 
 Modules in `_RELOADED_PREFIXES` are reloaded with their optional library.
 """
