@@ -355,11 +355,12 @@ def types_at(hint: Any, key: Key) -> list[Any]:
     """Return the types that `hint` declares at `key`, through unions, aliases and root models."""
     found: list[Any] = []
     for kind in _members(hint):
-        arguments, origin = arguments_of(kind), class_of(kind)
-        # `__supertype__` identifies a `NewType`.
-        if is_alias(kind) or hasattr(kind, "__supertype__"):
+        if is_alias(kind):
             with contextlib.suppress(UnresolvedAnnotation):
-                found += types_at(aliased(kind) if is_alias(kind) else kind.__supertype__, key)
+                found += types_at(aliased(kind), key)
+        elif hasattr(kind, "__supertype__"):  # a `NewType`
+            with contextlib.suppress(UnresolvedAnnotation):
+                found += types_at(kind.__supertype__, key)
         elif getattr(kind, "__pydantic_root_model__", False):
             found += types_at(kind.model_fields["root"].annotation, key)
         elif not key or kind is Any:
@@ -367,15 +368,35 @@ def types_at(hint: Any, key: Key) -> list[Any]:
         elif hasattr(kind, "__pydantic_fields__"):
             found += _types_in_model(kind, key)
         elif fields := _field_types(kind):
-            name = key[0] if key[0] in fields else {folded(each): each for each in fields}.get(folded(key[0]))
-            found += types_at(fields[str(name)], key[1:]) if name else []
-        elif origin is tuple and isinstance(at := key[0], int):
-            position = 0 if ... in arguments else at
-            item_type = arguments[position] if 0 <= position < len(arguments) else Any
-            found += types_at(item_type, key[1:])
-        elif origin is dict or (arguments and isinstance(origin, type)):
-            found += types_at(arguments[-1] if arguments else Any, key[1:])
+            found += _types_in_fields(fields, key)
+        else:
+            found += _types_in_container(kind, key)
     return found
+
+
+def _types_in_fields(fields: Mapping[str, Any], key: Key) -> list[Any]:
+    """Return the types at `key` in a class with these fields. A name that is spelled exactly takes precedence."""
+    if key[0] in fields:
+        return types_at(fields[str(key[0])], key[1:])
+    by_folded_name = {folded(name): hint for name, hint in fields.items()}
+    if (name := folded(key[0])) in by_folded_name:
+        return types_at(by_folded_name[name], key[1:])
+    return []
+
+
+def _types_in_container(hint: Any, key: Key) -> list[Any]:
+    """Return the types at `key` in a collection, or an empty list for any other type."""
+    arguments = arguments_of(hint)
+    origin = class_of(hint)
+    if origin is tuple and isinstance(key[0], int):
+        position = 0 if ... in arguments else key[0]
+        item_type = arguments[position] if 0 <= position < len(arguments) else Any
+        return types_at(item_type, key[1:])
+    if arguments and isinstance(origin, type):
+        return types_at(arguments[-1], key[1:])
+    if origin is dict:
+        return types_at(Any, key[1:])
+    return []
 
 
 def _types_in_model(model: Any, key: Key) -> list[Any]:

@@ -168,7 +168,9 @@ def sending(convert: Convert, reducer: Reducer, reveal: bool) -> Convert:
 def receiving(decode: Convert, nodes: Sequence[Node], is_request: bool) -> Convert:
     """Wrap a decoder, so that it knows whether it is for a request. Only tables depend on that."""
     types = [each for node in nodes for each in (node, *wire_types(node))]
-    return for_requests(decode) if is_request and any(each.holds(is_table) for each in types) else decode
+    if is_request and any(each.holds(is_table) for each in types):
+        return for_requests(decode)
+    return decode
 
 
 def is_for_requests(reducer: Reducer, reveal: bool) -> bool:

@@ -351,7 +351,8 @@ def _is_private(place: Place) -> bool:
 def _accepts(declared: object, cls: type) -> bool:
     """Return whether an annotation accepts all instances of a class."""
     node = node_of(declared)
-    return any(each.cls in cls.__mro__ for each in (node.members if isinstance(node, Union) else [node]))
+    members = node.members if isinstance(node, Union) else [node]
+    return any(each.cls in cls.__mro__ for each in members)
 
 
 def _assign(model: Any, name: str, encoded: Any) -> None:

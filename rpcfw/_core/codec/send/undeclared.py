@@ -81,7 +81,8 @@ def collection_base(cls: type) -> type | None:
     for base in (dict, list, tuple, set, frozenset):
         if issubclass(cls, base):
             readers = [name for name in ("__iter__", "__len__", "items", "values") if hasattr(base, name)]
-            return base if all(getattr(cls, name) is getattr(base, name) for name in readers) else None
+            is_overridden = any(getattr(cls, name) is not getattr(base, name) for name in readers)
+            return None if is_overridden else base
     return None
 
 
