@@ -152,6 +152,10 @@ async def test_none_from_a_context_manager_rejects_if_it_declares_a_value(annota
     assert await outcome_of(rpcfw.Depends(define(annotation, body), enter=True)) == outcome
 
 
+async def test_none_from_the_context_manager_of_a_lambda_rejects():
+    assert await outcome_of(rpcfw.Depends(lambda: Visit(), enter=True)) == DENIES  # noqa: PLW0108
+
+
 async def test_a_class_that_is_entered_declares_its_value_in_its_method():
     assert await outcome_of(rpcfw.Depends(asyncio.Lock, enter=True)) == ADMITS
     assert await outcome_of(rpcfw.Depends(Visit, enter=True)) == DENIES

@@ -42,6 +42,25 @@ class Locked:
         self.model, self.lock = model, threading.Lock()
 
 
+class Cents:
+    def __get__(self, instance, owner):
+        return vars(instance)["price"]
+
+    def __set__(self, instance, euros):
+        vars(instance)["price"] = euros * 100
+
+
+class Priced:
+    price = Cents()
+
+    def __init__(self) -> None:
+        self.price = 2
+
+
+def test_a_descriptor_does_not_convert_a_stored_value_again():
+    assert copied(Priced()).price == 200
+
+
 class Loaded:
     def __init__(self, model: str = "tiny", threshold: float = 0.5) -> None:
         self.session, self.threshold = Session(model), threshold

@@ -341,3 +341,27 @@ async def test_a_constraint_that_applies_inside_a_model_is_accepted(field, value
     async with in_memory(service) as client:
         with pytest.raises(rpcfw.RpcError, match="INVALID_ARGUMENT"):
             await client.stub(type(service)).take({"cents": value})
+
+
+class StructJob(msgspec.Struct):
+    model_config: str
+
+
+class TupleJob(NamedTuple):
+    model_config: str
+
+
+@dataclasses.dataclass
+class DataclassJob:
+    model_config: str = "small.yaml"
+
+
+@pytest.mark.parametrize("cls", [StructJob, TupleJob, DataclassJob])
+async def test_a_field_named_model_config_is_not_the_configuration_of_pydantic(cls):
+    @rpcfw.service
+    class Jobs:
+        async def echo(self, job: cls) -> cls:
+            return job
+
+    async with rpcfw.serve(Jobs()) as server, rpcfw.connect(server.endpoint) as client:
+        assert await client.stub(Jobs).echo(cls("large.yaml")) == cls("large.yaml")

@@ -182,7 +182,7 @@ class Payment(Table, table=True):
     code: Annotated[str, pydantic.AfterValidator(lambda code: code + "!")] = ""
     # These only describe the columns. pydantic cannot apply them to such values.
     rate: float | None = sqlmodel.Field(None, max_digits=5, decimal_places=2)
-    token: uuid.UUID | None = sqlmodel.Field(None, max_length=36)
+    token: uuid.UUID | None = sqlmodel.Field(None, min_length=36, max_length=36)
     kind: Kind = sqlmodel.Field(Kind.CARD, max_length=8)
 
     @pydantic.field_validator("cents")

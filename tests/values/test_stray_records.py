@@ -127,7 +127,7 @@ def with_author(cls, author):
 
 def assert_rejected_natively(declared, value):
     for _ in range(2):
-        with pytest.raises(MessageError, match="assign one of its attributes"):
+        with pytest.raises(MessageError, match="use one of its attributes"):
             plan_of(declared).encode(value)
 
 

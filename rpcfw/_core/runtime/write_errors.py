@@ -17,7 +17,7 @@ _lock = threading.Lock()
 def drop_unwritable_output() -> None:
     """Flush stdout and stderr, and discard the text that they cannot write."""
     for stream in (sys.__stdout__, sys.__stderr__):
-        if stream is None or stream.closed:
+        if stream is None:
             continue
         try:
             stream.flush()
@@ -27,3 +27,5 @@ def drop_unwritable_output() -> None:
                 os.dup2(null.fileno(), stream.fileno())
                 stream.flush()
                 os.dup2(original.fileno(), stream.fileno())
+        except ValueError:  # the program has closed or detached the stream
+            continue

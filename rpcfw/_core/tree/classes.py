@@ -83,7 +83,10 @@ def decorated_methods(cls: type, kind: Literal["Validator", "Serializer"]) -> di
 
 def config_of(cls: type) -> Mapping[str, Any]:
     """Return the `ConfigDict` of a pydantic model or a pydantic dataclass. It is empty for most other classes."""
-    return getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
+    config = getattr(cls, "model_config", None)
+    if config and isinstance(config, dict):  # other classes can have a field with this name
+        return config
+    return getattr(cls, "__pydantic_config__", {})
 
 
 def applies_to(decorator: Any, name: str) -> bool:

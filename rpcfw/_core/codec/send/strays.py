@@ -154,7 +154,8 @@ def _parts_of(value: Any) -> list[object]:
 def _reject_records(value: object) -> None:
     if _is_record(type(value)):
         raise PlacedError(
-            f"the declared type has no fields, but got {type(value).__name__}; assign one of its attributes instead"
+            f"the declared type has no fields, but got {type(value).__name__}; use one of its attributes, "
+            "or convert it to the declared type"
         )
     for part in _parts_of(value):
         _reject_records(part)
