@@ -14,6 +14,7 @@ import pytest
 from annotated_types import Gt
 from msgspec import Meta
 from pydantic import Field
+from typing_extensions import TypedDict
 
 import rpcfw
 from rpcfw._core.codec import plan_of
@@ -507,3 +508,59 @@ def test_a_validator_of_a_list_may_move_its_items_out_of_their_limits():
     own = Annotated[declared, pydantic.AfterValidator(lambda items: [item * 2 for item in items])]
     codec = codec_of(rpcfw.serve(service_for(declared, own)).specs[0].methods["run"], stored=True)
     assert [*codec.arguments.decode_stored(codec.encode_arguments((["aa"],)))] == [["aa"]]
+
+
+def test_an_override_can_repeat_a_default_of_nan():
+    @rpcfw.service
+    class Gauge:
+        async def record(self, value: float = float("nan")) -> None: ...
+
+    class Same(Gauge):
+        async def record(self, value: float = float("nan")) -> None: ...
+
+    class Other(Gauge):
+        async def record(self, value: float = 0.0) -> None: ...
+
+    rpcfw.serve(Same())
+    with pytest.raises(rpcfw.InterfaceError, match=r"default nan instead of 0\.0"):
+        rpcfw.serve(Other())
+
+
+def test_an_implementation_can_expect_the_base_of_a_typed_dict():
+    class Named(TypedDict):
+        name: str
+
+    class Person(Named):
+        age: int
+
+    class MaybeNamed(TypedDict, total=False):
+        name: str
+
+    rpcfw.serve(service_for(Person, Named))
+    for declared, own in ((Named, Person), (MaybeNamed, Named)):
+        with pytest.raises(rpcfw.InterfaceError, match="would not be validated"):
+            rpcfw.serve(service_for(declared, own))
+
+
+async def test_a_decorator_can_call_a_helper_that_is_also_a_provider():
+    def tenant_of(user: str = rpcfw.Depends(lambda: "ann")) -> str:
+        return f"{user}'s shop"
+
+    def audited(describe):
+        def decorate(method):
+            @functools.wraps(method)
+            async def wrapper(*arguments):
+                return describe(await method(*arguments))
+
+            return wrapper
+
+        return decorate
+
+    @rpcfw.service
+    class Shops:
+        @audited(tenant_of)
+        async def name(self) -> str:
+            return "bob"
+
+    async with rpcfw.serve(Shops()) as server, rpcfw.connect(server.endpoint) as client:
+        assert await client.stub(Shops).name() == "bob's shop"

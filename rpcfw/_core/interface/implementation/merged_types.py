@@ -325,11 +325,7 @@ def _is_stricter(implemented: Any, declared: Any) -> bool:
     if _class_of(implemented) is Literal:
         allowed = set(node_of(implemented).arguments)
         return _class_of(declared) is not Literal or not allowed.issuperset(node_of(declared).arguments)
-    if (
-        implemented == declared
-        or is_reference(declared)
-        or implemented in getattr(_class_of(declared), "__mro__", ())
-    ):
+    if implemented == declared or is_reference(declared) or _is_base(implemented, _class_of(declared)):
         return False
     # If the interface declares `str` and the implementation expects `Path`, the method still receives a `str`. An
     # unrelated class therefore counts as stricter, so that it is reported. Abstract classes and protocols are
@@ -341,6 +337,14 @@ def _is_stricter(implemented: Any, declared: Any) -> bool:
         and not _can_apply_to(implemented, declared)
     )
     return is_unrelated_class or _may_validate(implemented)
+
+
+def _is_base(base: Any, cls: Any) -> bool:
+    """Return whether a class inherits from a type. The MRO of a `TypedDict` omits its bases, so its keys decide."""
+    if class_kind_of(base) == class_kind_of(cls) == "typed dict":
+        has_keys = base.__annotations__.items() <= cls.__annotations__.items()
+        return bool(has_keys and base.__required_keys__ <= cls.__required_keys__)
+    return base in getattr(cls, "__mro__", ())
 
 
 def _is_rule(note: Any) -> bool:
