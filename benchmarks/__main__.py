@@ -81,10 +81,10 @@ def _arguments() -> argparse.Namespace:
 
 
 def _check_publishing(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
-    if not (arguments.json or arguments.scripts):
+    if not arguments.json:
         parser.error("--publish requires --json FILE")
-    if arguments.quick or arguments.only or arguments.subjects:
-        parser.error("--publish requires a full run; remove --quick, --only and --subjects")
+    if arguments.quick or arguments.only or arguments.subjects or arguments.scripts:
+        parser.error("--publish requires a full run; remove --quick, --only, --subjects and --scripts")
     if arguments.rounds is not None and arguments.rounds < PUBLISHED_ROUNDS:
         parser.error(f"--publish requires at least {PUBLISHED_ROUNDS} rounds")
 
@@ -162,15 +162,12 @@ def _report(results: Results, arguments: argparse.Namespace) -> str:
 
 def _publish(results: Results, arguments: argparse.Namespace) -> bool:
     """Write the tables and charts. Return False and write nothing if a table has too few rounds."""
-    if subjects := page.with_too_few_rounds(results, scripts_only=arguments.scripts):
+    if subjects := page.with_too_few_rounds(results):
         reason = f"fewer than {PUBLISHED_ROUNDS} rounds succeeded for {'; '.join(subjects)}"
         print(f"error: nothing was published, because {reason}", file=sys.stderr)
         return False
-    if arguments.scripts:
-        page.write_script_tables(results, page.MANUAL)
-    else:
-        page.write(arguments.json, page.MANUAL)
-        figures.draw(results, ROOT / "docs/images")
+    page.write(arguments.json, page.MANUAL)
+    figures.draw(results, ROOT / "docs/images")
     return True
 
 

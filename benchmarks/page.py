@@ -38,6 +38,7 @@ DISTANCE = ROOT / "benchmarks/results/distance.json"
 _MARKED = re.compile(r"<!-- ([\w -]+) -->\n.*?<!-- end of \1 -->", re.DOTALL)
 _WELL_KNOWN = ("grpc.aio", "FastAPI", "Pyro5")
 _MANUAL_LINK = "docs/internals/benchmarks.md"
+_MANUAL_SERIES = (PRODUCTION, SHORT_SCRIPTS)
 _DISTANT_RTT_MS = 100
 _PROTOCOLS = "![Each protocol beside the fastest other library](../images/benchmark-protocols.svg)"
 HANDLERS = {
@@ -91,32 +92,20 @@ def production(results: Results, series: Series) -> Table:
     return Table(PRODUCTION, header, rows, _rate_caption(results, ours, variants, len(ours)))
 
 
-def summary(results: Results) -> Table:
-    """Return a table that compares rpcfw's small call with other libraries."""
+def summary(results: Results) -> str:
+    """Return the manual's paragraph on the small call. The full report has its table."""
     ours = results.cell(Workload.GET_ORDER, 64, RPCFW)
-    cells = _summary_cells(results)
-    rows = []
-    for cell in cells:
-        alone = results.cell(Workload.GET_ORDER, 1, cell.subject)
-        rows.append(
-            [
-                cell.subject,
-                *_compared(None if cell is ours else ours, cell, lambda found: found.per_s),
-                "" if alone is None else f"{number(_figure(alone))} µs",
-            ]
-        )
     variants = {
         condition: _rates(results.cell(Workload.GET_ORDER, 64, subject))
         for subject, condition in HANDLERS.items()
     }
-    columns = ["Library", "rpcfw is faster by", "Range", "Latency of a single call"]
-    return Table("summary", columns, rows, _rate_caption(results, _rates(ours), variants, _rounds(cells)))
+    return _rate_caption(results, _rates(ours), variants, _rounds(_summary_cells(results)))
 
 
 def _rate_caption(
     results: Results, rates: list[float], variants: Mapping[str, list[float]], rounds: int
 ) -> str:
-    """Return a caption with rpcfw's rate, to which a table's ratios refer, and its rates under other conditions."""
+    """Return a caption with rpcfw's rate, and its rates under other conditions."""
     caption = _measured_on(results, rounds)
     if not rates:
         return caption
@@ -176,32 +165,20 @@ def short_scripts(results: Results) -> Table:
     return Table("short scripts", columns, rows, _measured_on(results, rounds))
 
 
-def with_too_few_rounds(results: Results, *, scripts_only: bool) -> list[str]:
-    """Return the subjects of the manual's tables that have too few successful rounds to be published."""
+def with_too_few_rounds(results: Results) -> list[str]:
+    """Return the subjects that the manual compares, but that have too few successful rounds to be published."""
     required = [(Workload.GET_ORDER, 1, name) for name in BLOCKING_CLIENTS]
     required += [(Workload.COLD_START, 1, name) for name in STARTED_SERVERS]
-    if not scripts_only:
-        shown = [cell.subject for cell in _summary_cells(results)]
-        required += [(Workload.GET_ORDER, 64, name) for name in (RPCFW, *HANDLERS, *_WELL_KNOWN, *shown)]
+    shown = [cell.subject for cell in _summary_cells(results)]
+    required += [(Workload.GET_ORDER, 64, name) for name in (RPCFW, *HANDLERS, *_WELL_KNOWN, *shown)]
     names = [
         name
         for workload, depth, name in required
         if len(_rates(results.cell(workload, depth, name))) < PUBLISHED_ROUNDS
     ]
-    if not (scripts_only or _production_series(results)):
+    if not _production_series(results):
         names.append("the production call")
     return list(dict.fromkeys(names))
-
-
-def write_script_tables(results: Results, page: Path) -> None:
-    """Write the tables of blocking calls and startup into a page, each only if all of its subjects were measured."""
-    text = page.read_text(encoding="utf-8")
-    for table, subjects in ((blocking_calls(results), BLOCKING_CLIENTS), (startup(results), STARTED_SERVERS)):
-        if len(table.rows) == len(subjects):
-            text = with_section(text, f"scripts: {table.title}", body(table))
-    if (scripts := short_scripts(results)).rows:
-        text = with_section(text, f"scripts: {scripts.title}", body(scripts))
-    page.write_text(text, encoding="utf-8")
 
 
 def _production_series(results: Results) -> list[Series]:
@@ -230,9 +207,8 @@ def _compared(cell: Cell | None, other: Cell | None, figure: Callable[[Round], f
 def _protocols(results: Results) -> str:
     """Return the chart of protocols with its numbers of rounds."""
     native = _rounds(_summary_cells(results))
-    others = min(
-        (len(series.rounds[RPCFW]) for series in results.series if series.table != PRODUCTION), default=0
-    )
+    charted = [series for series in results.series if series.table not in _MANUAL_SERIES]
+    others = min((len(series.rounds[RPCFW]) for series in charted), default=0)
     caption = _measured_on(results, native)
     if others != native:
         caption += f" HTTP and gRPC had {others} rounds."
@@ -255,7 +231,9 @@ def filled(page: str, results: Results) -> str:
     """
     if "summary" not in _MARKED.findall(page):
         raise ValueError("the page needs '<!-- summary -->' and '<!-- end of summary -->'")
-    bodies = {"summary": body(summary(results)), "protocols": _protocols(results)}
+    bodies = {"summary": summary(results), "protocols": _protocols(results)}
+    if (scripts := short_scripts(results)).rows:
+        bodies[scripts.title] = body(scripts)
     for series in _production_series(results):
         bodies[PRODUCTION] = body(production(results, series))
 
@@ -290,14 +268,14 @@ def with_section(page: str, name: str, text: str) -> str:
 
 
 def all_figures(results: Results, distant: distance.Run) -> str:
-    """Return a Markdown page with the tables of a run and of distance, except the manual's production call."""
-    other_series = [series for series in results.series if series.table != PRODUCTION]
+    """Return a Markdown page with the tables of a run and of distance, except those that the manual has."""
+    other_series = [series for series in results.series if series.table not in _MANUAL_SERIES]
     shown = dataclasses.replace(results, series=other_series)
     tables = whole(shown, markdown=True, judged=False).partition("\n\n")[2].strip()
     return (
         "# Benchmark results\n\n"
         "This file is generated from `latest.json` and `distance.json`. The\n"
-        "[manual](../../docs/internals/benchmarks.md) has the method and the production call, and\n"
+        "[manual](../../docs/internals/benchmarks.md) has the method, the production call and short scripts, and\n"
         "[benchmarks/README.md](../README.md) has the details of each comparison.\n\n"
         f"{heading(results)}\n\n{tables}\n\n{distant.table().markdown()}\n"
     )
@@ -308,7 +286,6 @@ def write(file: Path, page: Path) -> None:
     results = load(file)
     distant = distance.load(DISTANCE)
     page.write_text(filled(page.read_text(encoding="utf-8"), results), encoding="utf-8")
-    write_script_tables(results, page)
     README.write_text(with_headline(README.read_text(encoding="utf-8"), results, distant), encoding="utf-8")
     file.with_name("README.md").write_text(all_figures(results, distant), encoding="utf-8")
 

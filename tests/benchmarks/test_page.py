@@ -12,11 +12,11 @@ from benchmarks.page import (
     HANDLERS,
     STARTED_SERVERS,
     all_figures,
+    blocking_calls,
     filled,
     headline,
     with_headline,
     with_too_few_rounds,
-    write_script_tables,
 )
 from benchmarks.processes import ROOT
 from benchmarks.results import AWAITED, PRODUCTION, RPCFW, load
@@ -38,10 +38,20 @@ def complete_run():
     return results
 
 
-def test_the_summary_compares_rpcfw_with_the_other_libraries():
+def test_the_summary_has_the_rate_of_rpcfw_and_the_full_report_has_the_table():
     results = made_up({(CALL, 64, RPCFW): [120], (CALL, 64, AWAITED): [100], (CALL, 64, "nats-py"): [30]})
     page = filled("<!-- summary -->\nold\n<!-- end of summary -->\n", results)
-    assert "| rpcfw |  |  |  |\n| nats-py | 4.0x |  |  |\n\nrpcfw makes **120 calls" in page
+    assert "rpcfw makes **120 calls" in page
+    assert "|" not in page
+    assert "| 4.0x |" in all_figures(results, distant())
+
+
+def test_the_manual_repeats_no_row_of_the_full_report():
+    def subjects(page):
+        return set(re.findall(r"(?m)^\| ([^|]+) \|", (ROOT / page).read_text(encoding="utf-8")))
+
+    manual = subjects("docs/internals/benchmarks.md")
+    assert {*BLOCKING_CLIENTS, *STARTED_SERVERS} <= subjects("benchmarks/results/README.md") - manual
 
 
 def test_a_ratio_is_the_median_of_its_rounds_and_has_their_range_and_number():
@@ -50,17 +60,17 @@ def test_a_ratio_is_the_median_of_its_rounds_and_has_their_range_and_number():
     page = filled(
         "<!-- summary -->\n<!-- end of summary --><!-- production -->\n<!-- end of production -->", results
     )
-    assert "| grpc.aio | 50x | 45x to 80x |" in page
+    assert headline(results, distant()).rows[-2][-2:] == ["50x", "45x to 80x"]
     assert "| grpc.aio | 100 µs | 100 µs | 10x | 2.5x to 20x |" in page
     assert page.count("Measured in 3 rounds") == 2
 
 
-def test_the_manual_and_the_full_report_show_the_same_rounded_rate_and_ratio():
+def test_the_readme_and_the_full_report_show_the_same_rounded_rate_and_ratio():
     results = made_up(
         {(CALL, 64, RPCFW): [102_708, 160_000, 90_000], (CALL, 64, "grpc.aio"): [3000, 2000, 2428]}
     )
     for text in (
-        filled("<!-- summary -->\n<!-- end of summary -->", results),
+        headline(results, distant()).markdown(),
         all_figures(results, distant()),
     ):
         assert "100,000 " in text
@@ -85,12 +95,10 @@ def test_rpcfw_is_never_shown_as_faster_than_itself():
     assert "3.0x" not in page + all_figures(results, distant())
 
 
-@pytest.mark.parametrize(("rate", "is_shown"), [(30, True), (10, False)])
-def test_the_summary_shows_a_less_known_library_only_if_it_is_the_fastest(rate, is_shown):
+@pytest.mark.parametrize(("rate", "is_required"), [(30, True), (5, False)])
+def test_a_less_known_library_needs_all_rounds_only_if_it_is_the_fastest(rate, is_required):
     results = made_up({(CALL, 64, "Pyro5"): [20], (CALL, 64, "nats-py"): [rate]})
-    page = filled("<!-- summary -->\n<!-- end of summary -->", results)
-    assert "Pyro5" in page
-    assert ("nats-py" in page) is is_shown
+    assert ("nats-py" in with_too_few_rounds(results)) is is_required
 
 
 def test_each_section_names_the_machine_and_the_version():
@@ -176,24 +184,17 @@ def test_the_tables_name_existing_subjects():
     assert {*BLOCKING_CLIENTS, *STARTED_SERVERS, *HANDLERS} <= {entry.name for entry in entries()}
 
 
-def test_blocking_calls_are_compared_with_pyro5_and_an_unmeasured_table_is_kept(tmp_path):
+def test_blocking_calls_are_compared_with_pyro5():
     results = made_up(
         {(CALL, 1, name): [us] for name, us in zip(BLOCKING_CLIENTS, (150, 130, 200, 100), strict=True)}
     )
     for cell, cpu_us in zip(results.cells, (120, 110, 100, 50), strict=True):
         cell.rounds[0].client_cpu_us = cpu_us
-    section = "<!-- scripts: {0} -->\nold\n<!-- end of scripts: {0} -->\n".format
-    page = tmp_path / "page.md"
-    page.write_text(section("blocking calls") + section("startup"))
-    write_script_tables(results, page)
-    text = page.read_text(encoding="utf-8")
+    text = blocking_calls(results).markdown()
     assert "| rpcfw, blocking stub | 150 µs | 0.75x |  | 120 µs | 1.2x |  |" in text
-    assert text.endswith(section("startup"))
 
 
-@pytest.mark.parametrize(
-    "options", ["--rounds 6", "--scripts --rounds 6", "--quick", "--only echo", "--subjects tls"]
-)
+@pytest.mark.parametrize("options", ["--rounds 6", "--scripts", "--quick", "--only echo", "--subjects tls"])
 def test_a_short_or_partial_run_cannot_be_published(monkeypatch, capsys, tmp_path, options):
     monkeypatch.setattr(
         "sys.argv", ["benchmarks", "--publish", f"--json={tmp_path}/new.json", *options.split()]
@@ -206,12 +207,11 @@ def test_a_short_or_partial_run_cannot_be_published(monkeypatch, capsys, tmp_pat
 
 def test_a_failed_round_or_a_missing_subject_leaves_too_few_rounds():
     results = complete_run()
-    assert with_too_few_rounds(results, scripts_only=False) == []
+    assert with_too_few_rounds(results) == []
     results.cell(CALL, 64, "grpc.aio").rounds[0] = None
     results.cells.remove(results.cell(CALL, 1, "thriftpy2"))
     results.series.clear()
-    assert with_too_few_rounds(results, scripts_only=True) == ["thriftpy2"]
-    assert with_too_few_rounds(results, scripts_only=False) == [
+    assert with_too_few_rounds(results) == [
         "thriftpy2",
         "grpc.aio",
         "the production call",
@@ -219,7 +219,8 @@ def test_a_failed_round_or_a_missing_subject_leaves_too_few_rounds():
 
 
 def test_a_run_with_too_few_successful_rounds_is_not_published(monkeypatch, capsys, tmp_path):
-    monkeypatch.setattr("sys.argv", ["benchmarks", "--scripts", "--publish"])
+    monkeypatch.setattr("sys.argv", ["benchmarks", "--publish", f"--json={tmp_path}/new.json"])
+    monkeypatch.setattr(command, "_add_series", lambda *_: None)
     monkeypatch.setattr("signal.signal", lambda *_: None)
     monkeypatch.setattr(command, "_measure", lambda _: made_up({}))
     monkeypatch.setattr("benchmarks.page.MANUAL", tmp_path / "missing.md")

@@ -1,10 +1,11 @@
 import pytest
 
 from benchmarks import short_scripts
-from benchmarks.page import write_script_tables
+from benchmarks.page import all_figures, filled
 from benchmarks.processes import SubjectFailed
 from benchmarks.report import series_tables
 from benchmarks.results import RPCFW, SHORT_SCRIPTS, Round, Series, load
+from tests.benchmarks.results import distant
 
 
 def rounds(*cpu_ms):
@@ -19,10 +20,9 @@ def test_saved_rounds_reach_the_manual_as_ratios_within_each_round(monkeypatch, 
     assert short_scripts.main(["--json", str(tmp_path / "run.json")]) == 0
     assert "1.5x to 3.0x" in capsys.readouterr().out
     results = load(tmp_path / "run.json")
-    page = tmp_path / "page.md"
-    page.write_text("<!-- scripts: short scripts -->\n<!-- end of scripts: short scripts -->\n")
-    write_script_tables(results, page)
-    assert "| Async | 200 ms | 2.0x | 1.5x to 3.0x |" in page.read_text(encoding="utf-8")
+    page = "<!-- summary -->\n<!-- end of summary --><!-- short scripts -->\n<!-- end of short scripts -->"
+    assert "| Async | 200 ms | 2.0x | 1.5x to 3.0x |" in filled(page, results)
+    assert "Async" not in all_figures(results, distant())
     assert "2.0x" in series_tables(results.series)[SHORT_SCRIPTS].text()
 
 
