@@ -91,6 +91,7 @@ def _implementation(
 ) -> Any:
     """Return the method that runs a servicer's method, with the same rpcfw decorators."""
     label = f"{type(servicer).__name__}.{spec.name}"
+    record_remote(type(servicer), spec.name)
     written = getattr(servicer, spec.name, None)
     if not callable(written):
         raise InterfaceError(
@@ -102,7 +103,6 @@ def _implementation(
             f"{label} is a grpcio method, so it cannot have dependencies or choose where it runs; subclass "
             "rpcfw.grpc.interface_of(...) instead of the servicer"
         )
-    record_remote(type(servicer), spec.name)
     method = ServicerMethod(spec, written, interceptors, spans)
 
     async def unary(self: Any, request: Any) -> Any:
