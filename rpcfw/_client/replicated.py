@@ -14,7 +14,7 @@ import msgspec
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.capabilities import inherits
-from rpcfw._core.idempotency_keys import CHOSEN, KEY, REDIRECTS
+from rpcfw._core.idempotency_keys import CHOSEN, FORWARDED, KEY, REDIRECTS
 from rpcfw._core.metadata import add_metadata, pack_metadata
 from rpcfw._protocols.calls.stub import Caller, PinAware
 from rpcfw.middleware.idempotency.keys import IdempotencyKeys
@@ -59,7 +59,7 @@ class ReplicatedCaller(PinAware):
             # `with_key` returns the same object if the caller has supplied a key. Even a generated key that a handler
             # forwards needs `CHOSEN` here, so that the service detects if it is reused with other arguments.
             if call is given and isinstance(call.metadata[KEY], bytes):
-                call = call.with_metadata({CHOSEN: "1"})
+                call = call.with_metadata({CHOSEN: call.metadata.get(CHOSEN, FORWARDED)})
         if self._follows_leader:
             if had_metadata:
                 metadata = add_metadata(call.metadata_bytes, {REDIRECTS: "1"})

@@ -26,7 +26,11 @@ SPAN: Final = ":span"
 AGE: Final = ":age"
 """For replicated services: the seconds since the first attempt, if an earlier attempt may have been executed."""
 CHOSEN: Final = ":chosen"
-"""Present if the caller chose a binary key, which could be mistaken for a generated one."""
+"""Present if the caller supplied a binary key, so that the server must compare the arguments of its calls."""
+FORWARDED: Final = "1"
+"""The value of `CHOSEN` if the key may have been generated for another call. Any other value marks a chosen key."""
+UNIQUE: Final = ":unique"
+"""Added by `IdempotencyCache` if it has replaced a key, and no other tenant can send the new one."""
 KEY_ORIGIN: Final = "rpcfw-key-origin"
 """Over gRPC, where all keys are text: "generated", "chosen", or "header" if the caller has set the header itself.
 
@@ -57,7 +61,7 @@ def has_generated_key(metadata: Mapping[str, str | bytes]) -> bool:
     """Return whether `IdempotencyKeys` has generated a call's key, which only the call's own retries repeat."""
     key = metadata.get(KEY, "")
     if isinstance(key, bytes):
-        return len(key) == GENERATED_KEY_BYTES and CHOSEN not in metadata
+        return len(key) == GENERATED_KEY_BYTES and metadata.get(CHOSEN, FORWARDED) == FORWARDED
     # Over gRPC, a generated key is sent in hexadecimal, and so looks like a hash that the caller has chosen.
     if KEY_ORIGIN in metadata:
         may_be_generated = metadata[KEY_ORIGIN] == "generated"

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import socket
+import uuid
 from typing import Protocol
 
 import pytest
@@ -130,7 +131,7 @@ async def test_a_cache_does_not_keep_a_failed_attempt_of_a_command(address, tmp_
         rpcfw.raft.serve(Counter, address, data=tmp_path, middleware=middleware),
         rpcfw.connect(address) as client,
     ):
-        counter = client.stub(Counter).with_options(metadata={KEY: "a"})
+        counter = client.stub(Counter).with_options(metadata={KEY: str(uuid.uuid4())})
         assert [await counter.add(), await counter.add()] == [1, 1]
 
 

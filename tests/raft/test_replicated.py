@@ -300,7 +300,7 @@ async def test_a_reused_key_is_rejected_without_changing_the_compared_state(tmp_
         size: int
         id: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)
 
-    @raft.replicated
+    @raft.replicated(shared_keys=True)
     @rpcfw.service
     class Counter:
         count: int = 0

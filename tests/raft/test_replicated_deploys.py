@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import itertools
 import shutil
+import uuid
 from unittest import mock
 
 import pytest
@@ -340,7 +341,7 @@ async def test_a_grpc_stub_keeps_the_key_in_a_header(tmp_path):
         raft.serve(service, url, data=tmp_path, protocols=[Grpc()]),
         rpcfw.connect(url.replace("tcp", "grpc"), timeout_s=30) as client,
     ):
-        shop = rpcfw.with_options(client.stub(service), metadata={"idempotency-key": "k"})
+        shop = rpcfw.with_options(client.stub(service), metadata={"idempotency-key": str(uuid.uuid4())})
         assert [await shop.add(10), await shop.add(10)] == [False, False]
 
 

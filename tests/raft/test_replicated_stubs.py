@@ -15,7 +15,7 @@ from rpcfw.generic import generic_stub
 from rpcfw_codegen import generate
 
 
-@raft.replicated
+@raft.replicated(shared_keys=True)
 @rpcfw.service
 class Tally:
     count: int
@@ -77,7 +77,7 @@ async def test_a_command_whose_reply_is_lost_is_retried_and_applied_once(tmp_pat
     stubs, address = {}, free_url()
     exec(generate("tests.raft.test_replicated_stubs", tmp_path / "stubs")[-1].text, stubs)
 
-    @raft.replicated
+    @raft.replicated(shared_keys=True)
     class FromSkeleton(stubs["ScoreSkeleton"]):
         count: int
 

@@ -28,7 +28,7 @@ class Counter(Protocol):
     async def total(self) -> int: ...
 
 
-@raft.replicated
+@raft.replicated(shared_keys=True)
 class ReplicatedCounter(Counter):
     value: int
 

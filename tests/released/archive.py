@@ -31,7 +31,7 @@ Shelf = Annotated[str, pydantic.AfterValidator(lambda shelf: shelf + "+")]
 """Its validator must run only once, so the log and the snapshot have a correction for each value."""
 
 
-@rpcfw.raft.replicated
+@rpcfw.raft.replicated(shared_keys=True)
 @rpcfw.service("shop.Archive")
 class Archive:
     """Decoding alone would separate `first` from `invoices[0]`, and lose the zone of each time in `filed_at`."""
@@ -65,7 +65,7 @@ class Archive:
         }
 
 
-@rpcfw.raft.replicated
+@rpcfw.raft.replicated(shared_keys=True)
 @rpcfw.service("shop.Archive")
 class EarlierArchive(Archive):
     """Has an attribute that `Archive` lacks, and therefore keeps for a rollback."""

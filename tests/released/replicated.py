@@ -43,7 +43,7 @@ class Taken(rpcfw.ServiceError):
     seat: int
 
 
-@rpcfw.raft.replicated
+@rpcfw.raft.replicated(shared_keys=True)
 @rpcfw.service("shop.Seats")
 class Seats:
     """Each ticket has the time and a random number of its command, which a replay of the log must reproduce."""

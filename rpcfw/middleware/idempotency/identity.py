@@ -15,7 +15,7 @@ import msgspec
 
 from rpcfw._core.call import Call
 from rpcfw._core.failures.public import with_advice
-from rpcfw._core.idempotency_keys import KEY
+from rpcfw._core.idempotency_keys import KEY, has_generated_key
 from rpcfw._core.principal import NOBODY
 from rpcfw._core.references import REFERENCE_KEY
 from rpcfw._core.text.logs import get_logger
@@ -68,11 +68,31 @@ def user_of(call: Call) -> str:
     return getattr(call.server_context, "principal", NOBODY).name
 
 
-def is_random(key: str | bytes) -> bool:
-    """Return whether a chosen key is random, so that no other caller will choose it too."""
+def is_random(metadata: Mapping[str, str | bytes]) -> bool:
+    """Return whether the key of a call is random, so that no other caller will choose it too."""
+    key = metadata[KEY]
     if isinstance(key, bytes):
         key = key.hex()
-    return bool(_RANDOM_UUID.fullmatch(key) or _KEY_OF_STEP.fullmatch(key))
+    return has_generated_key(metadata) or bool(_RANDOM_UUID.fullmatch(key) or _KEY_OF_STEP.fullmatch(key))
+
+
+def shared_key_error(call: Call, *, has_dependencies: bool, one_tenant_fix: str) -> RpcError | None:
+    """Return an error if another tenant could choose the key of a call too, and would then get the same result.
+
+    Args:
+        call: A call whose key has no scope.
+        has_dependencies: Whether its method has dependencies or guards, which may select one of the user's tenants.
+        one_tenant_fix: How a program declares that it has only one tenant.
+    """
+    metadata = call.metadata
+    if is_random(metadata) or (user_of(call) and not has_dependencies):
+        return None
+    message = (
+        f"{call.method.path}: another caller could also choose the idempotency key {metadata[KEY]!r}; send a random "
+        "UUID (version 4 or 7), or give the server an IdempotencyCache with a scope= that returns the tenant. If there "
+        f"is only one tenant, use {one_tenant_fix}"
+    )
+    return RpcError(Code.INVALID_ARGUMENT, message, executed=False)
 
 
 def digest_of_call(call: Call) -> bytes:

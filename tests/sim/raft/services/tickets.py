@@ -51,7 +51,7 @@ def service_of(build: Build) -> Any:
         if build.has_note:
             note: str = "none"
 
-    @rpcfw.raft.replicated
+    @rpcfw.raft.replicated(shared_keys=True)
     @rpcfw.service("sim.Tickets")
     class Tickets:
         sales: list[Sale]
