@@ -17,6 +17,9 @@ from rpcfw._core.tree import Model, Node, Record, node_of
 from rpcfw._core.tree.classes import reads_input
 from rpcfw._core.tree.traits import has_input_validator_note
 
+_COMMIT_CHECKS = "_rpcfw_commit_checks"
+"""The attribute of a session's transaction that holds its checks, which therefore end with the transaction."""
+
 
 class SavedRows(NamedTuple):
     """A result, the rows in it, and a function that returns it with the values that they had before the commit."""
@@ -89,10 +92,34 @@ def _states_of(rows: list[Any]) -> list[Any]:
 
 def are_unflushed(rows: list[Any]) -> bool:
     """Return whether a commit may still assign IDs and defaults to some rows."""
-    if not rows:
-        return False
+    return bool(rows and _unflushed_sessions(rows))
+
+
+def _unflushed_sessions(rows: list[Any]) -> list[Any]:
     sessions = {state.session for state in _states_of(rows)} - {None}
-    return any(session.new or session.dirty for session in sessions)
+    return [session for session in sessions if session.new or session.dirty]
+
+
+def check_during_commit(rows: list[Any], check: Callable[[], None]) -> None:
+    """Call `check` once a commit has flushed some rows. If it raises an error, the commit fails with that error.
+
+    Flushing any earlier could block the event loop, or write changes that the application was going to discard.
+    """
+
+    def flush_and_check(session: Any) -> None:
+        session.flush()
+        if all(each is session for each in _unflushed_sessions(rows)):  # otherwise, another commit follows
+            check()
+
+    for session in _unflushed_sessions(rows):
+        if (transaction := session.get_transaction()) is not None:
+            vars(transaction).setdefault(_COMMIT_CHECKS, []).append(flush_and_check)
+            sys.modules["sqlalchemy.event"].listen(session, "before_commit", _run_checks)  # only added once
+
+
+def _run_checks(session: Any) -> None:
+    for check in getattr(session.get_transaction(), _COMMIT_CHECKS, ()):
+        check(session)
 
 
 def are_unreadable(rows: list[Any]) -> bool:

@@ -321,10 +321,23 @@ async def test_middleware_receives_the_values_of_an_expired_table_row():
     assert await call(in_dict, "http", [holding]) == {"hero": values}
 
 
+async def test_an_unflushed_table_row_is_read_before_the_commit_expires_it():
+    assert await call(hero_service(Hero, lambda hero: hero, flushes=False), "http") == {
+        "id": 1,
+        "name": "Ada",
+    }
+
+
 async def test_a_table_row_that_cannot_be_read_fails_its_call(caplog):
-    reply = await call(hero_service(Hero, lambda hero: hero, flushes=False), "http")
+    def unreadable(hero):
+        session = orm.object_session(hero)
+        session.expire(hero)
+        session.expunge(hero)
+        return hero
+
+    reply = await call(hero_service(Hero, unreadable, flushes=True), "http")
     assert reply["code"] == "INTERNAL"
-    assert "flush()" in caplog.text
+    assert "is not bound to a Session" in caplog.text
 
 
 async def test_a_result_of_a_thread_that_is_too_large_for_one_client_is_still_stored():
