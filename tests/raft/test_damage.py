@@ -11,6 +11,7 @@ from examples.ports import free_url
 from rpcfw import raft
 from rpcfw.raft import JournalDamaged, Member
 from rpcfw.raft.core import HardState, Snapshot, Stored
+from rpcfw.raft.identity import open_journal
 from rpcfw.raft.journal import Journal
 from rpcfw.raft.records import HEADER, decode, encode, is_torn
 from rpcfw.storage import FileStorage
@@ -129,6 +130,25 @@ async def test_a_single_member_drops_a_corrupt_record_only_by_force(word, left):
         await raft.salvage(storage, Words())
     assert await raft.salvage(storage, Words(), force=True) == left
     assert copy_of(disk) == before
+
+
+async def test_a_snapshot_shows_that_the_journal_of_a_single_member_was_cut():
+    _, storage = at_once()
+    voters = (address("n1"),)
+    journal, _ = await Journal.open(storage, Stored.first(*voters))
+    await journal.write(ready(entry(1, data=b"one"), hard_state=HardState(1)))
+    start = await storage.read(LOG)
+    await journal.write(ready(entry(2, data=b"two")))
+    await journal.save_state(Snapshot(2, 1), b'["one", "two"]')
+    whole = await storage.read(LOG)
+    await storage.replace(LOG, start)
+    with pytest.raises(JournalDamaged, match="salvage --force"):
+        await open_journal(storage, voters[0], voters)
+    assert await raft.salvage(storage, Words(), force=True) == b'["one", "two"]'
+    # A crash before the journal records the snapshot is not damage.
+    await storage.replace(LOG, whole)
+    _, _, stored = await open_journal(storage, voters[0], voters)
+    assert len(stored.entries) == 2
 
 
 async def test_a_state_of_several_pieces_is_loaded_whole(monkeypatch):
