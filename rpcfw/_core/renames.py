@@ -121,6 +121,18 @@ def find_renames(declared: object, data: _Encoded, written_with: Collection[Set[
     return [*found]
 
 
+def removed_fields(
+    declared: object, data: _Encoded, written_with: Collection[Set[str]]
+) -> Iterator[tuple[Any, str, msgspec.Raw]]:
+    """Yield each decoded object whose class has lost a field, with the name and the stored value of that field."""
+    declared_keys = set[str]().union(*written_with)
+    for each in _objects_in(node_of(declared), data):
+        owner = _decoded(each.node, msgspec.msgpack.encode(each.stored))
+        for key in each.unknown:
+            if key in declared_keys and owner is not _NO_VALUE:
+                yield owner, key, each.stored[key]
+
+
 def _is_gained(field: TypedField, owner: _Object, writers: list[frozenset[str]]) -> bool:
     """Return whether a field was added to its class after an object was stored."""
     if field.name in owner.stored or field.is_excluded:

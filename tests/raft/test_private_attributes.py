@@ -276,6 +276,35 @@ def test_a_renamed_private_attribute_needs_one_start_with_both_names(new, caplog
     assert "the stored values of Meter._hits are discarded" in caplog.text
 
 
+def test_a_field_that_becomes_private_needs_one_start_with_both_names(caplog):
+    classes = meter("id", "hits"), meter("id", "hits", "_hits"), meter("id", "_hits")
+    old, both, renamed = (machine_of(meters=list[cls]) for cls in classes)
+    old.instance.meters = [model := classes[0]()]
+    renamed.load(old.save())  # it has no value to lose yet
+    model.hits = 5
+    with pytest.raises(ValueError, match=r"'hits' and without '_hits'.*declare the old name again"):
+        renamed.load(old.save())
+    both.load(old.save())
+    both.instance.meters[0]._hits = both.instance.meters[0].hits
+    renamed.load(both.save())
+    assert renamed.instance.meters[0]._hits == 5
+    assert "has no field 'hits'" in caplog.text
+
+
+def test_a_field_can_be_removed_beside_a_private_attribute_that_derives_it_or_cannot_hold_it(caplog):
+    class Derived(pydantic.BaseModel):
+        cents: int
+        _total: int
+
+        def model_post_init(self, context):
+            self._total = 2 * self.cents
+
+    model = meter("cents", "total")(cents=2, total=4)
+    assert restarted(model, Derived)._total == 4
+    assert restarted(model, gaining("_note", str | None))._note is None
+    assert "has no field 'total'" in caplog.text
+
+
 @pytest.mark.parametrize(("old", "new"), [("cents", "balance"), ("_hits", "_count")])
 def test_a_rename_inside_a_private_attribute_is_not_loaded(old, new):
     cls = meter("id", old)

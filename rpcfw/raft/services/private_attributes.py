@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import collections
 import functools
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import msgspec
@@ -19,7 +19,7 @@ import msgspec
 from rpcfw._core.hints import class_hints
 from rpcfw._core.hints.scope import UnresolvedAnnotation
 from rpcfw._core.interface.dependencies import warn_once
-from rpcfw._core.renames import Rename, field_lists, find_renames
+from rpcfw._core.renames import Rename, field_lists, find_renames, removed_fields, would_lose
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Union, node_of
 from rpcfw._core.tree.classes import per_class
@@ -234,7 +234,7 @@ def _as_declared(model: Any, name: str, slot: _Slot) -> _Way:
 
 
 class PrivateRename(Rename):
-    """A rename whose old name is a private attribute, which no validator or alias can read."""
+    """A rename from or to a private attribute, which a `before` validator or an alias cannot carry over."""
 
     def advice(self) -> str:
         """Return how to keep or discard the stored values."""
@@ -242,6 +242,18 @@ class PrivateRename(Rename):
             "to keep the values, declare the old name again, copy them in a command, stop gracefully, and then "
             "remove it. To discard them, first deploy a version that has neither name"
         )
+
+
+def renames_to_private(
+    declared: object, data: Any, classes: list[set[str]], new_names: Container[str]
+) -> Iterator[PrivateRename]:
+    """Yield the fields of a stored value that seem to have become one of the private attributes in `new_names`."""
+    for model, field, encoded in removed_fields(declared, data, classes):
+        for name in _names_of(type(model)):
+            hint = _hints_of(type(model)).get(name, Any)
+            could_be_new_name = name in new_names and _could_hold(hint, MISSING, encoded)
+            if could_be_new_name and would_lose(encoded, node_of(hint), getattr(model, name, MISSING)):
+                yield PrivateRename(type(model).__name__, field, name)
 
 
 class StateCorrector(Corrector):
