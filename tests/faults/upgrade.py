@@ -16,6 +16,7 @@ import contextlib
 import itertools
 import random
 import tempfile
+import uuid
 from pathlib import Path
 
 import rpcfw
@@ -85,7 +86,7 @@ class Upgrade:
         for token in self._tokens:
             [ending] = self._rng.choices([*_ENDINGS], [*_ENDINGS.values()])
             stub = (
-                rpcfw.with_options(ledger, metadata={":key": f"write {token}"}) if token % 4 == 0 else ledger
+                rpcfw.with_options(ledger, metadata={":key": str(uuid.uuid4())}) if token % 4 == 0 else ledger
             )
             try:
                 self._positions[token] = await stub.append(token, ending)
