@@ -187,6 +187,10 @@ async def answers(module, caller):
                 headers = {"authorization": f"Bearer {token}"} if token else {}
                 response = await http.request(verb, path, json=body, headers=headers)
                 seen.append((response.status_code, response.text))
+            # Unlike rpcfw's client, a caller in another language omits a zero.
+            headers = {"authorization": "Bearer admin", "content-type": "application/proto"}
+            response = await http.post("/Events/Count", content=b"", headers=headers)
+            seen.append((response.status_code, response.text))
         async with rpcfw.connect(f"grpc://{address}", middleware=[rpcfw.auth.BearerToken("admin")]) as client:
             seen.append((200, await client.stub(caller.Events).count(0)))
         await save_live(server)

@@ -121,9 +121,10 @@ def normalize_protobuf(descriptor: Any, framed: bytes) -> tuple[bool, Any]:
     """Return whether a message is compressed, and its bytes, or its known fields if it contains a pydantic model."""
     is_compressed = framed[0] == 1
     data = gzip.decompress(framed[5:]) if is_compressed else framed[5:]
-    if not contains_model(descriptor):
-        return is_compressed, data.hex()
     message = message_factory.GetMessageClass(descriptor).FromString(data)
+    if not contains_model(descriptor):
+        # This drops the explicit zeros of fields without presence, which no parser distinguishes from absent ones.
+        return is_compressed, message.SerializeToString(deterministic=True).hex()
     message.DiscardUnknownFields()
     return is_compressed, message
 

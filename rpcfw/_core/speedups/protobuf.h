@@ -11,7 +11,8 @@ then goes to the codec in Python, which alone defines what is valid. */
 enum { P_DOUBLE = 1, P_FLOAT, P_INT64, P_UINT64, P_INT32, P_BOOL = 8, P_STRING, P_MESSAGE = 11, P_BYTES, P_UINT32, P_ENUM };
 enum { VARINT = 0, FIXED64 = 1, DELIMITED = 2, FIXED32 = 5 };
 enum { REPEATED = 1, PACKED = 2, PRESENCE = 4, NULLABLE = 8, OPTIONAL = 16, KNOWN_DEFAULT = 32, OMITTED = 64,
-       LISTED_IF_UNSET = 128, LISTED_IF_ZERO = 256, ANY_DEFAULT = 512, MAP = 1024, TIMESTAMP_FIELD = 2048, UUID_FIELD = 4096 };
+       LISTED_IF_UNSET = 128, LISTED_IF_ZERO = 256, ANY_DEFAULT = 512, MAP = 1024, TIMESTAMP_FIELD = 2048, UUID_FIELD = 4096,
+       KEEPS_ZERO = 8192 };
 enum { RECORD, MODEL, TUPLE, WRAPPER };
 /* The lists of field numbers in a model's message. See rpcfw/_protocols/protobuf/model_fields.py. */
 enum { SET_LIST, UNSET_LIST, ZERO_LIST, LISTS };
@@ -191,9 +192,9 @@ static PyObject *uuid_text(PyObject *uuid) {
 
 static int put_message(Writer *out, const Layout *layout, PyObject *value);
 
-/* Write a value, unless it is zero and the field has no presence. Returns 2 if it is zero or empty. */
+/* Write a value, unless it is a zero that the field omits. Returns 2 if it is zero or empty. */
 static inline Py_ALWAYS_INLINE int put_converted(Writer *out, const Field *field, PyObject *value) {
-    int is_kept = field->flags & (PRESENCE | REPEATED);
+    int is_kept = field->flags & (PRESENCE | REPEATED | KEEPS_ZERO);
     if (field->message != NULL) {
         size_t content = open_delimited(out, field->number);
         return content && put_message(out, field->message, value) && close_delimited(out, content);
@@ -212,7 +213,7 @@ static inline Py_ALWAYS_INLINE int put_converted(Writer *out, const Field *field
         put_varint(out, (uint64_t)size);
         memcpy(out->start + out->size, bytes, (size_t)size);
         out->size += (size_t)size;
-        return 1;
+        return size == 0 ? 2 : 1;
     }
     uint64_t bits;
     if (!bits_of(value, field->type, &bits) || !reserve(out, 0)) return 0;
@@ -225,7 +226,7 @@ static inline Py_ALWAYS_INLINE int put_converted(Writer *out, const Field *field
         for (int i = 0; i < 8; i++) at[i] = (char)(bits >> 8 * i);
         out->size += field->wire == FIXED64 ? 8 : 4;
     }
-    return field->type == P_DOUBLE && bits == bit(63) ? 2 : 1; /* -0.0 */
+    return bits == 0 || (field->type == P_DOUBLE && bits == bit(63)) ? 2 : 1; /* -0.0 */
 }
 
 static int put_single(Writer *out, const Field *field, PyObject *value) {

@@ -17,7 +17,6 @@ from collections.abc import Callable
 from typing import Any
 
 from google.protobuf.message import DecodeError, Message
-from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError, Plan
 from rpcfw._core.codec.common.functions import then
@@ -35,6 +34,7 @@ from rpcfw._protocols.protobuf.compiled import layouts_of
 from rpcfw._protocols.protobuf.converter import Converter, Direction, located
 from rpcfw._protocols.protobuf.forms import Form
 from rpcfw._protocols.protobuf.records import ABSENT, Convert
+from rpcfw._protocols.protobuf.zeros import writing_class
 
 Codec = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
 """An encoder and a decoder."""
@@ -91,7 +91,7 @@ def _python_codec(
     direction: Direction,
     parse: Callable[[bytes], Any],
 ) -> Codec:
-    cls = GetMessageClass(descriptor)
+    cls = writing_class(descriptor)
     node = node_of(plan.type)
     converter = Converter(plain=True, direction=direction)
     write_plain, read_plain = build(converter)

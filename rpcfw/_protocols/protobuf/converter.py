@@ -56,6 +56,7 @@ from rpcfw._protocols.protobuf.records import (
     plain_array,
     requiring_excluded,
 )
+from rpcfw._protocols.protobuf.zeros import writing_class
 from rpcfw.errors import InterfaceError
 
 Pair = tuple[Convert | None, Convert | None]
@@ -79,7 +80,7 @@ def located(descriptor: Any, fields: Any) -> FieldError | None:
         return None
     for name, value in fields.items():
         try:
-            GetMessageClass(descriptor)(**{name: value})
+            writing_class(descriptor)(**{name: value})
         except Exception as error:
             inner = descriptor.fields_by_name[name].message_type
             if inner is not None and not inner.GetOptions().map_entry:
@@ -351,7 +352,7 @@ class Converter:
         # Create each value's message here, so that an error names its field: `located` does not search maps. The
         # writers of untyped values already return messages.
         if field.message_type is not None and field.message_type.full_name not in well_known.UNTYPED:
-            cls = GetMessageClass(field.message_type)
+            cls = writing_class(field.message_type)
             write_fields = write_value
             write_value = lambda value: _created(cls, write_fields(value))  # noqa: E731
         return (
@@ -602,10 +603,12 @@ def _model_field(member: RecordField, field: Any, pair: Pair, direction: Directi
         if default is ABSENT or member.is_nullable:
             return default
         try:
-            message = GetMessageClass(field.containing_type)(
+            cls = writing_class(field.containing_type)
+            written = cls(
                 # Use a new copy of the default, because the writer of a model modifies its data.
                 **{field.name: (write or same)(default_data(member, reveal=reveal))}
             )
+            message = GetMessageClass(field.containing_type).FromString(cls.SerializeToString(written))
             return (read or same)(getattr(message, field.name))
         except Exception:
             return ABSENT

@@ -53,7 +53,7 @@ the client ignores that list.
 EXTRA: Final = HiddenField("rpcfw_extra", 18_003)
 """A Struct with the extra fields of a model that has ``extra="allow"``."""
 ZERO: Final = HiddenField("rpcfw_zero", 18_005)
-"""The numbers of the required scalars that are absent because they are zero. The receiver may have a default."""
+"""The numbers of the required scalars that are zero, which a proxy may drop. The receiver may have a default."""
 FLOAT: Final = 18_006
 """The number of the field that flags a whole float in a Value."""
 NULL_COLUMNS: Final = HiddenField("rpcfw_null", 18_007)
@@ -142,7 +142,7 @@ def reader(
     """Wrap the reader of a model's message. `mark` returns the key for an unset field that must keep its value."""
     by_number = {field.number: field for field in fields}
     has_empty = any(field.empty or field.wraps_none for field in fields)
-    # The sender may declare `count: int`, which has no presence, so protobuf omits 0. If the receiver's version is
+    # The sender may declare `count: int`, which has no presence, so protobuf may omit 0. If the receiver's version is
     # `count: int = 5`, which has presence, the absent field would become 5. The `ZERO` list restores the 0.
     zeros = {field.number: field.zero for field in fields if field.zero and field.has_presence}
 

@@ -68,7 +68,7 @@ async def test_connect_serves_unary_calls_as_json_and_protobuf(ask):
         status, _, body = await ask(setup, "/t.Lab/Echo", b'{"data": "AA==", "new": 1}', CONNECT)
         assert (status, list(json.loads(body).values())) == (200, ["AA=="])
         headers = {"content-type": "application/proto", "content-encoding": "gzip"}
-        assert (await ask(setup, "/t.Lab/Echo", b"", headers))[::2] == (200, b"")
+        assert (await ask(setup, "/t.Lab/Echo", b"", headers))[::2] == (200, b"\n\x00")
         message = request("echo", bytes(5000))[1][5:]
         _, headers, body = await ask(setup, "/t.Lab/Echo", gzip.compress(message), headers)
         assert (headers["content-encoding"], gzip.decompress(body)) == ("gzip", message)

@@ -31,6 +31,7 @@ def test_the_order_of_a_models_attributes_does_not_matter():
 
 def test_a_string_of_any_length_is_encoded_as_by_protobuf():
     codec = codec_of(People, "biography")
-    for length in (*range(1000), 1_000_000):
+    assert codec.encode_result("") == b"\n\x00"  # a required zero is written
+    for length in (*range(1, 1000), 1_000_000):
         text = "x" * length
         assert codec.encode_result(text) == StringValue(value=text).SerializeToString()

@@ -173,7 +173,7 @@ def _loses_default(sender: Schema, reader: Schema) -> bool:
 
 
 def _loses_zero(sender: Schema, reader: Schema) -> bool:
-    """Return whether the sender omits a zero value in protobuf, and the reader then fills in another value."""
+    """Return whether other protobuf senders omit a zero, and the reader then fills in another value."""
     is_flag_enum = "flags" in sender["type"]
     is_scalar = is_flag_enum or sender["type"]["kind"] in ("bool", "int", "float", "str", "bytes")
     omits_zero = is_scalar and bool(sender["required"])
