@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import copy
 import dataclasses
 import functools
@@ -178,6 +179,30 @@ def test_a_service_that_is_a_set_is_not_copied_without_its_items():
     members.connection = threading.local()
     with pytest.raises(TypeError, match="items of Members"):
         copied(members)
+
+
+@pytest.mark.parametrize(
+    "base", [set, collections.deque, collections.OrderedDict, collections.defaultdict, collections.Counter]
+)
+def test_a_collection_whose_copy_would_run_its_constructor_is_rejected(base):
+    with pytest.raises(
+        TypeError, match=r"items of Jobs.*runs its constructor.*keep the items in an attribute"
+    ):
+        copied(type("Jobs", (base,), {})())
+
+
+class Backlog(collections.deque):
+    def __reduce__(self):
+        return Backlog, (list(self),)
+
+
+def test_a_collection_that_defines_its_own_copy_is_accepted():
+    assert list(copied(Backlog("ab"))) == ["a", "b"]
+
+
+def test_a_collection_in_an_attribute_keeps_its_items():
+    jobs = copied(Service(jobs=collections.deque("ab", maxlen=2))).jobs
+    assert (list(jobs), jobs.maxlen) == (["a", "b"], 2)
 
 
 def test_a_mapped_file_that_getstate_omits_is_not_read(monkeypatch, tmp_path):
