@@ -16,7 +16,7 @@ from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._core.call import Middleware
 from rpcfw._core.checks.arguments import shown
 from rpcfw._core.checks.async_only import async_only
-from rpcfw._core.endpoint import Endpoint, configured_endpoint
+from rpcfw._core.endpoint import DATAGRAM_SCHEME, Endpoint, configured_endpoint
 from rpcfw._core.interface import ServiceSpec, spec_of
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.options import ConnectionOptions
@@ -114,6 +114,12 @@ class Binding:
             )
         endpoint = configured_endpoint(self._advertise) if self._advertise is not None else server.endpoint
         spec = _select_service(server, self._spec)
+        if endpoint.is_grpc or endpoint.scheme == DATAGRAM_SCHEME:
+            raise ValueError(
+                f"clients of {endpoint.address} cannot tell this server from another that takes its address; bind "
+                "an endpoint of the native protocol, such as tcp://, with `advertise=`, or accept any server at this "
+                f"address with `bind(url, {endpoint.address!r}, {spec.interface.__name__})`"
+            )
         return Registration(spec.name, endpoint, spec.version, server.instance)
 
 
@@ -133,7 +139,8 @@ def bind(
         advertise: the endpoint that clients should use, if it differs from the one the server listens on.
 
     Raises:
-        ValueError: if the URL has no registry or no name, or if `interface` is required but missing.
+        ValueError: if the URL has no registry or no name, if `interface` is required but missing, or if `target` is
+            a server whose endpoint uses gRPC or UDP, which do not identify a server.
         RpcError: on entering the block, with code ALREADY_EXISTS if the name is already bound, or UNAVAILABLE if no
             registry is reachable.
 

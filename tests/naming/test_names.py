@@ -49,6 +49,20 @@ async def refuses(manager: AbstractAsyncContextManager[object], code: Code, why:
 # ------------------------------------------------------------------------------------------------ lookup
 
 
+@pytest.mark.parametrize("scheme", ["grpc", "udp"])
+async def test_a_protocol_that_does_not_identify_a_server_needs_another_binding(
+    url: str, scheme: str
+) -> None:
+    name = f"{url}/orders"
+    async with rpcfw.serve(Shop("one")) as server:
+        address = f"{scheme}://127.0.0.1:{server.endpoint.port}"
+        with pytest.raises(ValueError, match=rf"cannot tell this server.*bind\(url, '{address}', Shop\)"):
+            async with naming.bind(name, server, advertise=address):
+                pass
+        async with naming.bind(name, address, Shop):
+            assert (await naming.names(url))["orders"].endpoint.address == address
+
+
 async def test_a_bound_name_is_a_stub_of_its_server(url: str) -> None:
     async with rpcfw.serve(Shop("one")) as server, naming.bind(f"{url}/orders", server) as binding:
         async with naming.lookup(f"{url}/orders", Shop) as orders:
