@@ -23,10 +23,15 @@ _REASONS = {
 
 def version_reason(error: RpcError) -> str:
     """Describe the rejection of a request by the check between versions. Return "" for any other rejection."""
-    if UNKNOWN_ARGUMENT in error.details:
-        return "it sets a parameter that this server lacks; upgrade the server first"
     if error.code is Code.FAILED_PRECONDITION:
-        return "a field or an enum member has another number in its client"
+        return parameter_reason(error) or "a field or an enum member has another number in its client"
+    return ""
+
+
+def parameter_reason(error: BaseException) -> str:
+    """Describe the rejection of an argument that the server does not know. Return "" for any other error."""
+    if isinstance(error, RpcError) and UNKNOWN_ARGUMENT in error.details:
+        return "it sets a parameter that this server lacks; upgrade the server first"
     return ""
 
 

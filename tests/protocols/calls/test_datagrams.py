@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, cast
 
 import pytest
@@ -13,6 +13,7 @@ import pytest_asyncio
 import rpcfw
 from rpcfw import CallKind, Client, Code, RpcError, Server
 from rpcfw._protocols.native.datagram import DatagramChannel
+from rpcfw.middleware import ConcurrencyLimit
 from tests.seed import seeded_rng
 from tests.support.contract import KINDS, Contract, Service, Step, call
 from tests.support.harness import QUIET
@@ -115,3 +116,54 @@ async def test_invalid_datagrams_are_ignored(datagrams: Datagrams) -> None:
     await stub.tell("still here")
     await service.event_log.until("told")
     transport.abort()  # on Windows, `close` leaks the socket during a write
+
+
+@rpcfw.service("tests.udp.Users")
+class OldUsers:
+    def __init__(self) -> None:
+        self.deleted = asyncio.Queue[str]()
+
+    @rpcfw.method(oneway=True)
+    async def delete(self, name: str) -> None:
+        self.deleted.put_nowait(name)
+
+    @rpcfw.method(oneway=True)
+    async def purge(self, name: str) -> None:
+        self.deleted.put_nowait(name)
+
+
+@rpcfw.service("tests.udp.Users")
+class NewUsers:
+    @rpcfw.method(oneway=True)
+    async def delete(
+        self, name: str, dry_run: bool = False, keep: Sequence[str] = (), note: bytes = b"", limit: float = 0
+    ) -> None: ...
+
+    @rpcfw.method(oneway=True)
+    async def purge(self, name: str, region: str) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments"),
+    [
+        ("delete", {"dry_run": True}),
+        ("delete", {"keep": ["mail"]}),
+        ("delete", {"note": b"x" * 40_000}),
+        ("purge", {"region": "eu"}),
+    ],
+)
+@pytest.mark.parametrize("middleware", [[], [ConcurrencyLimit(10)]], ids=["bare", "middleware"])
+async def test_a_call_only_runs_if_the_parameters_that_the_server_lacks_have_their_defaults(
+    method: str, arguments: dict[str, Any], middleware: list[Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    old = OldUsers()
+    async with (
+        rpcfw.serve(old, listen="udp://127.0.0.1:0", middleware=middleware, limits=QUIET) as server,
+        rpcfw.connect(server.endpoint) as client,
+    ):
+        users = client.stub(NewUsers)
+        await getattr(users, method)("ada", **arguments)
+        await users.delete("bob")
+        await users.delete("eve", dry_run=False, keep=[], limit=0.0)
+        assert [await old.deleted.get(), await old.deleted.get()] == ["bob", "eve"]
+    assert f"Users/{method} failed with FAILED_PRECONDITION: it sets a parameter that this" in caplog.text
