@@ -93,7 +93,8 @@ class OpenTelemetryMetrics(Observer, MetricProducer):
     def _delta_kinds(self) -> set[MetricKind]:
         """Return the kinds of metrics to export as deltas."""
         preferences = _delta_preferences(self)
-        if len(preferences) == 1:
+        # After a reader has received totals, its first delta would repeat them.
+        if len(preferences) == 1 and not self._has_warned:
             return preferences[0]
         # `produce` cannot tell several readers apart, so each would receive only some of the deltas.
         if any(preferences) and not self._has_warned:
@@ -144,7 +145,7 @@ def _delta_preferences(producer: MetricProducer) -> list[set[MetricKind]]:
     """
     preferences = []
     for reader in list(getattr(MeterProvider, "_all_metric_readers", ())):
-        if producer not in getattr(reader, "_metric_producers", ()):
+        if producer not in getattr(reader, "_metric_producers", ()) or _is_closed(reader):
             continue
         kinds = set()
         for instrument, temporality in getattr(reader, "_instrument_class_temporality", {}).items():
@@ -152,6 +153,12 @@ def _delta_preferences(producer: MetricProducer) -> list[set[MetricKind]]:
                 kinds |= {kind for kind, base in _INSTRUMENTS.items() if issubclass(instrument, base)}
         preferences.append(kinds)
     return preferences
+
+
+def _is_closed(reader: object) -> bool:
+    """Return whether a periodic reader has shut down. Its thread collects once more before it ends."""
+    thread = getattr(reader, "_daemon_thread", None)
+    return getattr(reader, "_shutdown", False) and not (thread and thread.is_alive())
 
 
 def _data_point(point: Point, start: int, now: int) -> Any:

@@ -95,6 +95,40 @@ async def test_an_exporter_that_prefers_deltas_receives_adjacent_intervals(harne
     assert second.start_time_unix_nano == first.time_unix_nano
 
 
+def periodic_provider(metrics, exports):
+    exporter = ConsoleMetricExporter(io.StringIO(), lambda export: exports.append(export) or "", DELTAS)
+    reader = PeriodicExportingMetricReader(exporter, 3_600_000, metric_producers=[metrics])
+    return MeterProvider([reader], shutdown_on_exit=False)
+
+
+async def test_a_reader_that_replaces_a_closed_one_receives_deltas(harness):
+    exports, providers = [], []
+    metrics = OpenTelemetryMetrics()
+    call = await connect(harness, metrics)
+    for times in (2, 1):
+        providers.append(periodic_provider(metrics, exports))
+        await call(times)
+        providers[-1].shutdown()  # this exports once
+    durations = [by_name(export)[DURATION] for export in exports]
+    assert [(each.aggregation_temporality, each.data_points[0].count) for each in durations] == [
+        (DELTA, 2),
+        (DELTA, 1),
+    ]
+
+
+async def test_a_reader_that_has_received_totals_does_not_switch_to_deltas(harness, caplog):
+    exports = []
+    metrics = OpenTelemetryMetrics()
+    first, second = periodic_provider(metrics, []), periodic_provider(metrics, exports)
+    call = await connect(harness, metrics)
+    await call(2)
+    second.force_flush()
+    first.shutdown()
+    second.shutdown()
+    assert [by_name(export)[DURATION].aggregation_temporality for export in exports] == [CUMULATIVE] * 2
+    assert caplog.text.count("create one OpenTelemetryMetrics for each reader") == 1
+
+
 async def test_the_variable_of_the_otlp_exporter_does_not_affect_other_readers(harness, monkeypatch):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE", "delta")
     metrics = OpenTelemetryMetrics()
