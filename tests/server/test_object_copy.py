@@ -8,6 +8,7 @@ import dataclasses
 import functools
 import operator
 import random
+import sys
 import threading
 import types
 from typing import Any
@@ -289,6 +290,15 @@ def test_the_error_names_every_attribute_that_shares_the_generator():
     generator = random.Random()
     with pytest.raises(TypeError, match=r"Service\.first and Service\.second"):
         copied(Service(first=[generator], second=[generator])).second[0].random()
+
+
+def test_a_generator_of_pytorch_is_replaced_by_an_object_of_another_class(monkeypatch):
+    monkeypatch.setitem(sys.modules, "torch", types.SimpleNamespace(Generator=Parameterless))
+    restored = copied(Service(model={"weights": [7], "generator": Parameterless()}))
+    assert restored.model["weights"] == [7]
+    assert not isinstance(restored.model["generator"], Parameterless)
+    with pytest.raises(TypeError, match=r"Service\.model .* same random numbers.*on_process_start"):
+        restored.model["generator"].manual_seed(1)
 
 
 def test_a_generator_without_state_works():
