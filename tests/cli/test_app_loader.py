@@ -432,6 +432,15 @@ async def shared_server():
 def with_lifespan():
     return rpcfw.serve(shop, lifespan=shop)
 
+async def with_lifespan_later():
+    return with_lifespan()
+
+async def shared_later():
+    return shared()
+
+async def create_server_later():
+    return rpcfw.serve(shop)
+
 async def undecorated():
     yield shop
 
@@ -451,7 +460,8 @@ def plain():
         ("with_transactions", ["open", "closed"]),
         ("shared", ["open", "closed"]),
         ("shared_server", ["open", "closed"]),
-        ("create_later", ["open"]),  # it has entered the shop, and may have its own way to leave it
+        ("with_lifespan_later", []),
+        ("shared_later", ["open", "closed"]),
         ("with_lifespan", []),  # the server does
     ],
 )
@@ -463,7 +473,7 @@ async def test_a_served_context_manager_is_entered_once(
     events = sys.modules["opening"].events
     async with opened(found) as shown:
         assert events == expected[:1]
-        assert shown.has_lifespan == (thing != "create_later")
+        assert shown.has_lifespan
     assert events == expected
 
 
@@ -474,6 +484,8 @@ async def test_a_served_context_manager_is_entered_once(
             "undecorated",
             "undecorated is an async generator function; decorate it with @contextlib.asynccontextmanager",
         ),
+        ("create_later", "cannot tell whether the async factory has entered Shop.*asynccontextmanager"),
+        ("create_server_later", "cannot tell whether the async factory has entered Shop"),
         ("plain", "plain is not an async context manager: define it with async def"),
     ],
 )
