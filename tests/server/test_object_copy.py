@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import collections
 import copy
 import dataclasses
 import functools
 import operator
 import random
+import sys
 import threading
 import types
 from typing import Any
@@ -199,6 +201,30 @@ def test_a_service_that_is_a_set_is_not_copied_without_its_items():
         copied(members)
 
 
+@pytest.mark.parametrize(
+    "base", [set, collections.deque, collections.OrderedDict, collections.defaultdict, collections.Counter]
+)
+def test_a_collection_whose_copy_would_run_its_constructor_is_rejected(base):
+    with pytest.raises(
+        TypeError, match=r"items of Jobs.*runs its constructor.*keep the items in an attribute"
+    ):
+        copied(type("Jobs", (base,), {})())
+
+
+class Backlog(collections.deque):
+    def __reduce__(self):
+        return Backlog, (list(self),)
+
+
+def test_a_collection_that_defines_its_own_copy_is_accepted():
+    assert list(copied(Backlog("ab"))) == ["a", "b"]
+
+
+def test_a_collection_in_an_attribute_keeps_its_items():
+    jobs = copied(Service(jobs=collections.deque("ab", maxlen=2))).jobs
+    assert (list(jobs), jobs.maxlen) == (["a", "b"], 2)
+
+
 def test_a_mapped_file_that_getstate_omits_is_not_read(monkeypatch, tmp_path):
     reads, served = [], Reloaded()
     served.table = np.memmap(tmp_path / "table", mode="w+", shape=2 << 20)
@@ -283,6 +309,15 @@ def test_the_error_names_every_attribute_that_shares_the_generator():
     generator = random.Random()
     with pytest.raises(TypeError, match=r"Service\.first and Service\.second"):
         copied(Service(first=[generator], second=[generator])).second[0].random()
+
+
+def test_a_generator_of_pytorch_is_replaced_by_an_object_of_another_class(monkeypatch):
+    monkeypatch.setitem(sys.modules, "torch", types.SimpleNamespace(Generator=Parameterless))
+    restored = copied(Service(model={"weights": [7], "generator": Parameterless()}))
+    assert restored.model["weights"] == [7]
+    assert not isinstance(restored.model["generator"], Parameterless)
+    with pytest.raises(TypeError, match=r"Service\.model .* same random numbers.*on_process_start"):
+        restored.model["generator"].manual_seed(1)
 
 
 def test_a_generator_without_state_works():
