@@ -27,7 +27,7 @@ FORMS: dict[str, Save] = {
 }
 UNREADABLE = (
     "has no readable '-----BEGIN' line; OpenSSL cannot read UTF-16, CR line endings or a byte order mark "
-    "inside a file, so save it as plain UTF-8"
+    "inside a file, so save it as UTF-8 with LF line endings"
 )
 BROKEN: list[tuple[Save, str]] = [
     (

@@ -26,7 +26,7 @@ def pem_problem(*paths: str | os.PathLike[str] | None) -> str:
             return f"{path} is in a binary format (DER or PKCS #12); convert it to PEM with openssl"
         if not re.search(_BEGIN, data):
             causes = "OpenSSL cannot read UTF-16, CR line endings or a byte order mark inside a file"
-            return f"{path} has no readable '-----BEGIN' line; {causes}, so save it as plain UTF-8"
+            return f"{path} has no readable '-----BEGIN' line; {causes}, so save it as UTF-8 with LF line endings"
     return ""
 
 
