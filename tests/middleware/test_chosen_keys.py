@@ -137,21 +137,34 @@ async def test_a_binary_key_is_chosen_whatever_the_middleware_of_the_client(sche
 
 
 @both_protocols
-async def test_a_key_that_a_handler_forwards_keeps_its_origin(scheme):
+@pytest.mark.parametrize("gateway_scheme", ["tcp", "grpc"])
+async def test_a_key_that_a_handler_forwards_keeps_its_origin(scheme, gateway_scheme):
     @rpcfw.service
     class Gateway:
         async def count(self) -> int:
-            return await stub(rpcfw.current_call().metadata[":key"]).count()
+            key = rpcfw.current_call().metadata[":key"]
+            run = await stub(key).count()
+            assert await stub(key).count() == run
+            return run
 
+        async def count_with_own_key(self) -> int:
+            return await stub(HASH).count()
+
+    cache = IdempotencyCache(scope=lambda call: None)
     async with (
         serving(IdempotencyCache(), scheme=scheme) as stub,
-        rpcfw.serve(Gateway(), middleware=[IdempotencyCache(scope=lambda call: None)]) as server,
-        rpcfw.connect(server.endpoint, middleware=[IdempotencyKeys()]) as client,
+        rpcfw.serve(Gateway(), middleware=[cache], protocols=[Grpc()]) as server,
+        rpcfw.connect(
+            str(server.endpoint).replace("tcp", gateway_scheme), middleware=[IdempotencyKeys()]
+        ) as client,
     ):
         gateway = client.stub(Gateway)
         assert [await gateway.count() for _ in range(3)] == [1, 2, 3]
+        for chosen in (BINARY, HASH):
+            with pytest.raises(RpcError):
+                await gateway.with_options(metadata={":key": chosen}).count()
         with pytest.raises(RpcError):
-            await gateway.with_options(metadata={":key": BINARY}).count()
+            await gateway.count_with_own_key()
         assert await stub().count() == 4
 
 
