@@ -107,7 +107,8 @@ def test_a_swap_keeps_the_fingerprint_but_changes_that_of_the_members(place):
     assert fingerprint_of_members(before.enum_members) != fingerprint_of_members(after.enum_members)
 
 
-async def test_equal_enums_need_no_schema():
+@pytest.mark.parametrize("has_member_hash", [True, False])
+async def test_equal_enums_need_no_schema(has_member_hash, monkeypatch):
     called = []
 
     def record(handler):
@@ -117,36 +118,18 @@ async def test_equal_enums_need_no_schema():
 
         return recorded
 
-    async with (
-        rpcfw.serve(members(Role)(), middleware=[record]) as server,
-        rpcfw.connect(server.endpoint) as client,
-    ):
+    with monkeypatch.context() as patch:
+        if not has_member_hash:
+            patch.setattr(handshake, "fingerprint_of_members", lambda _: "")
+        server = rpcfw.serve(members(Role)(), middleware=[record])
+    async with server, rpcfw.connect(server.endpoint) as client:
         assert await client.stub(members(Role)).grant(Role.READER) == "READER"
     assert called == ["grant"]
 
 
-def serve_without_member_hash(monkeypatch, service, **options):
-    with monkeypatch.context() as patch:
-        patch.setattr(handshake, "fingerprint_of_members", lambda _: "")
-        return rpcfw.serve(service, **options)
-
-
-async def test_a_swap_is_found_in_the_schema_if_the_handshake_has_no_members(monkeypatch):
-    server = serve_without_member_hash(monkeypatch, members(Swapped)())
-    async with server, rpcfw.connect(server.endpoint) as client:
-        with refused(MOVED):
-            await client.stub(members(Role)).grant(Role.READER)
-
-
-async def test_such_a_server_is_still_called_if_it_fails_the_request_for_its_schema(monkeypatch):
-    def only_grant(handler):
-        async def checked(call):
-            if call.method.name != "grant":
-                raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, "no role was given")
-            return await handler(call)
-
-        return checked
-
-    server = serve_without_member_hash(monkeypatch, members(Role)(), middleware=[only_grant])
-    async with server, rpcfw.connect(server.endpoint) as client:
-        assert await client.stub(members(Role)).grant(Role.READER) == "READER"
+async def test_an_enum_that_has_int_values_on_only_one_side_is_refused():
+    named = enum.StrEnum("Role", "OWNER READER")
+    for ours, theirs in [(Role, named), (named, Role)]:
+        async with connected("native", members(theirs)()) as client:
+            with refused("differs between this client and"):
+                await client.stub(members(ours)).grant(ours.READER)
