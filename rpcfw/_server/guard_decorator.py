@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from rpcfw._core.call import check_class_markers, serving
+from rpcfw._core.call import serving
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import Marker
 from rpcfw._core.interface.dependencies import (
@@ -16,7 +16,7 @@ from rpcfw._core.interface.dependencies import (
     dependency_of,
     name_of,
 )
-from rpcfw._core.interface.guards import guard_methods, guarded
+from rpcfw._core.interface.guards import guarded
 from rpcfw._core.interface.markers import (
     Guard,
     is_remote,
@@ -49,9 +49,6 @@ class _CheckedGuard(Guard):
                 raise InterfaceError(problem)
 
         return guarded(function, check)
-
-    def _watch(self, cls: type) -> None:
-        guard_methods(cls, check_class_markers)
 
 
 def _dependency_in(annotation: object) -> Dependency | None:

@@ -19,7 +19,6 @@ from rpcfw._core.hints import Namespace, class_bindings, is_protocol, namespace_
 from rpcfw._core.interface.decorated import function_of
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.fingerprint import Fingerprints
-from rpcfw._core.interface.guards import unguard_methods
 from rpcfw._core.interface.markers import (
     SERVICE_ATTRIBUTE,
     Guard,
@@ -290,7 +289,6 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
     document = service_document(spec_without_schema, schemas, definitions)
     setattr(cls, SERVICE_ATTRIBUTE, dataclasses.replace(spec_without_schema, schema=document))
     _check_options_on_service(cls)
-    unguard_methods(cls)
     return cls
 
 

@@ -31,12 +31,10 @@ from rpcfw._core.interface import (
 )
 from rpcfw._core.interface.declare import RELEASE_HOOK
 from rpcfw._core.interface.implementation.lineage import hooks_of, lineage_of
-from rpcfw._core.interface.markers import has_checks
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.metadata import pack_metadata, unpack_metadata
 from rpcfw._core.method_codec import codec_of
-from rpcfw._core.principal import remote_object_class
 from rpcfw._core.references import REFERENCE_KEY, ForwardingProxy
 from rpcfw._core.reflection import Reflection
 from rpcfw._core.runtime.rng import new_rng
@@ -99,15 +97,10 @@ _running_hooks: contextvars.ContextVar[asyncio.Lock] = contextvars.ContextVar("r
 
 @dataclasses.dataclass(eq=False, slots=True)
 class ObjectKind:
-    """The methods of one interface, with the access rules of an implementation. Each kind has its own tunnel.
-
-    Attributes:
-        checked_class: The class of the objects, if its methods check their callers. Such a class has its own kind.
-    """
+    """The methods of one interface, with the access rules of an implementation. Each kind has its own tunnel."""
 
     number: int
     interface: type
-    checked_class: type | None
     methods: MethodTable = dataclasses.field(init=False)
 
 
@@ -297,7 +290,6 @@ class ExportedObjects:
 
     async def _run_hooks(self, target: Any) -> None:
         cls: Any = type(target)
-        remote_object_class.set(cls)
         for name in _hooks_of(cls):
             hook = getattr(target, name)
             try:
@@ -324,10 +316,9 @@ class ExportedObjects:
             for spec in specs:
                 handlers = handlers_of(target, spec, self._executors)  # raises if a method is missing
                 pools |= pools_of(target, handlers, self._executors)
-        checked_class = type(target) if has_checks(type(target)) else None
-        key = interface, checked_class, specs, tuple(pools.items())
+        key = interface, specs, tuple(pools.items())
         if key not in self._kinds:
-            self._kinds[key] = self._new_kind(interface, checked_class, specs, pools)
+            self._kinds[key] = self._new_kind(interface, specs, pools)
         return self._kinds[key]
 
     def _implemented(self, spec: ServiceSpec, target: Any) -> ServiceSpec:
@@ -345,14 +336,10 @@ class ExportedObjects:
         return spec
 
     def _new_kind(
-        self,
-        interface: type,
-        checked_class: type | None,
-        specs: tuple[ServiceSpec, ...],
-        pools: dict[str, PoolShare],
+        self, interface: type, specs: tuple[ServiceSpec, ...], pools: dict[str, PoolShare]
     ) -> ObjectKind:
         check_handled((method for spec in specs for method in spec.methods.values()), self._middleware)
-        kind = ObjectKind(len(self._kinds) + 1, interface, checked_class)
+        kind = ObjectKind(len(self._kinds) + 1, interface)
         call = functools.partial(self._call, kind)
         reflection = spec_of(Reflection)
         handlers: dict[ServiceSpec, Mapping[MethodSpec, Handler]] = {

@@ -20,7 +20,6 @@ from typing import Any, Final
 
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Handler
-from rpcfw._core.principal import remote_object_class
 from rpcfw._core.references import TooManyReferences
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._protocols.calls.connection import PooledConnection
@@ -407,7 +406,6 @@ class ConnectionReferences:
         """Create this end of a tunnel that the peer has opened to call this end's objects of one kind."""
         references = self._references
         current_exports.set(self.exports)
-        remote_object_class.set(self._kinds[kind].checked_class)
         connection = ServerConnection(
             references.resources,
             self._session.settings,

@@ -10,7 +10,7 @@ from rpcfw._core.hints import parts_of
 from rpcfw._core.interface import MethodSpec, blocking_of, is_async, spec_of
 from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._core.interface.implementation.definitions import definitions_of
-from rpcfw._core.interface.markers import markers_of, record_remote, record_served
+from rpcfw._core.interface.markers import markers_of, record_remote
 from rpcfw._core.interface.options import NO_OPTIONS, attach, options_of
 from rpcfw._protocols.grpc.existing import interface_of, services_in
 from rpcfw._server.provider_plans import ServicerAdapter
@@ -69,7 +69,6 @@ def from_servicer(
     bases = {cls.__name__ for cls in type(servicer).__mro__}
     inherited = [each.name for each in services_in(module) if f"{each.name}Servicer" in bases]
     interface = interface_of(module, name or (inherited[0] if len(inherited) == 1 else None))
-    record_served(type(servicer))
     spans = instrumented_spans(interceptors)
     methods = {
         each.attribute: _implementation(servicer, each, interceptors, spans)
@@ -91,7 +90,6 @@ def _implementation(
 ) -> Any:
     """Return the method that runs a servicer's method, with the same rpcfw decorators."""
     label = f"{type(servicer).__name__}.{spec.name}"
-    record_remote(type(servicer), spec.name)
     written = getattr(servicer, spec.name, None)
     if not callable(written):
         raise InterfaceError(
@@ -103,6 +101,7 @@ def _implementation(
             f"{label} is a grpcio method, so it cannot have dependencies or choose where it runs; subclass "
             "rpcfw.grpc.interface_of(...) instead of the servicer"
         )
+    record_remote(type(servicer), spec.name)
     method = ServicerMethod(spec, written, interceptors, spans)
 
     async def unary(self: Any, request: Any) -> Any:
