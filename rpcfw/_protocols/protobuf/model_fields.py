@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from rpcfw._core.codec.common.marks import PREFIX
+from rpcfw._core.codec.limits.protobuf import ZERO_LIST
 from rpcfw._protocols.protobuf.well_known import read_value
 
 Convert = Callable[[Any], Any]
@@ -52,7 +53,7 @@ the client ignores that list.
 """
 EXTRA: Final = HiddenField("rpcfw_extra", 18_003)
 """A Struct with the extra fields of a model that has ``extra="allow"``."""
-ZERO: Final = HiddenField("rpcfw_zero", 18_005)
+ZERO: Final = HiddenField(ZERO_LIST, 18_005)
 """The numbers of the required scalars that are zero, which a proxy may drop. The receiver may have a default."""
 FLOAT: Final = 18_006
 """The number of the field that flags a whole float in a Value."""

@@ -12,6 +12,8 @@ from google.protobuf.message_factory import GetMessageClass
 from typing_extensions import TypedDict
 
 import rpcfw
+from rpcfw._core.codec import MessageTooLarge
+from rpcfw._core.codec.limits.bounds import LIMITS
 from rpcfw._core.interface import spec_of
 from rpcfw._protocols.protobuf.descriptors import describe
 from rpcfw._protocols.protobuf.method import proto_method
@@ -148,3 +150,21 @@ async def test_zeros_in_parameters_streams_and_errors_keep_their_values():
         with pytest.raises(expected) as caught:
             await anext(replies)
     assert caught.value.left == 0
+
+
+def test_a_zero_in_a_model_counts_as_one_value(monkeypatch):
+    monkeypatch.setattr(LIMITS, "max_values", 70_000)
+    wide = pydantic.create_model("Wide", **{f"field_{n}": (int, ...) for n in range(9)})
+    method = codec(list[wide])
+    row = method.encode_request(([wide(**dict.fromkeys(wide.model_fields, 0))],))  # ten values
+    assert len(method.decode_request(row * 6999)[0]) == 6999
+    with pytest.raises(MessageTooLarge, match="more than 70,000 values"):
+        method.decode_request(row * 7001)
+
+
+def test_a_list_of_zeros_without_their_fields_still_counts(monkeypatch):
+    monkeypatch.setattr(LIMITS, "max_values", 70_000)
+    method = codec(Model)
+    request = GetMessageClass(method.descriptor.input_type)(value={"rpcfw_zero": [1] * 70_001})
+    with pytest.raises(MessageTooLarge, match="more than 70,000 values"):
+        method.decode_request(request.SerializeToString())

@@ -49,6 +49,8 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor, FieldDescriptor
     from google.protobuf.message import Message
 
+ZERO_LIST = "rpcfw_zero"
+"""The field that lists the numbers of a model's fields that are zero."""
 _COLLECTION_BYTES = 128
 _MIN_MESSAGE_BYTES = 2
 """The size of an empty nested message: one byte for its tag, and one for its length."""
@@ -201,12 +203,15 @@ class _Guard:
                 if cost.shape:
                     values += len(payloads)
                 yield len(payloads) * (tries * cost.size + (tries - 1) * RETRY_BYTES)
+                earlier_values = values
                 # Parsing the joined occurrences of a message merges them.
                 for split, items in _splitter(descriptor).FromString(b"".join(payloads)).ListFields():
                     field = _by_number(descriptor)[split.number]
                     part = cost.fields[split.number].value
                     if field in _nested(descriptor):
                         totals.messages += len(items)
+                    elif field.name == ZERO_LIST:  # it follows the fields, whose zeros must not count twice
+                        values = max(values, earlier_values + len(items))
                     elif field.message_type is None:
                         values += len(items)
                     counts = MessageCounts(totals.messages, values)
