@@ -5,6 +5,8 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
+import os
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NoReturn, cast
 
@@ -47,6 +49,13 @@ _REPLIES: Final = Direction()
 _DESCRIBED_REPLIES: Final = Direction(is_described=True)
 _REQUEST_FUNCTIONS: Final = ("encode_request", "decode_request", "encode_item", "decode_item")
 _RESULT_FUNCTIONS: Final = ("encode_result", "decode_result")
+
+_building: Final = threading.RLock()
+"""Held while functions are built. In pure Python, protobuf creates conflicting classes if two threads do that."""
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=_building.acquire, after_in_parent=_building.release, after_in_child=_building.release
+    )
 
 
 class ProtoMethod:
@@ -121,15 +130,17 @@ class ProtoMethod:
     def _first_call(self, build: Callable[[], None], name: str, value: object) -> object:
         """Build the function in the attribute `name`, which replaces this placeholder, and call it."""
         # A caller may have kept the placeholder, and call it again after the function has been built.
-        is_placeholder = getattr(getattr(self, name), "func", None) == self._first_call
-        if is_placeholder:
-            build()
+        with _building:
+            is_placeholder = getattr(getattr(self, name), "func", None) == self._first_call
+            if is_placeholder:
+                build()
         return getattr(self, name)(value)
 
     def build(self) -> None:
         """Build all functions now."""
-        self._build_request()
-        self._build_result()
+        with _building:
+            self._build_request()
+            self._build_result()
         self._error_codecs()
 
     def _build_request(self) -> None:
@@ -192,7 +203,9 @@ class ProtoMethod:
                 if name := self.error_names.get(error):
                     native = codec_of(self.spec).errors[error.__name__]
                     message = pool.FindMessageTypeByName(name)
-                    errors[error] = name, _error_codec(message, Forms().error(error), native, self._replies)
+                    with _building:
+                        codec = _error_codec(message, Forms().error(error), native, self._replies)
+                    errors[error] = name, codec
             self._errors = errors
         return self._errors
 

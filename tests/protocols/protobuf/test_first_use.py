@@ -1,5 +1,9 @@
 """A method's functions are built on first use, and then nothing stands between them and their callers."""
 
+import os
+import subprocess
+import sys
+
 import pydantic
 import pytest
 
@@ -43,3 +47,37 @@ def test_described_replies_have_functions_of_their_own():
     assert codec.decode_result(codec.encode_result(Item())).model_fields_set == {"name"}
     described = codec.described
     assert described.decode_result(described.encode_result(Item())).model_fields_set == set()
+
+
+RACING_THREADS = """
+import concurrent.futures, dataclasses, sys, threading
+import rpcfw
+from rpcfw._protocols.protobuf.method import proto_method
+
+@dataclasses.dataclass
+class Tree:
+    size: int
+    branches: "dict[str, Tree]"
+
+tree = Tree(0, {"a": Tree(0, {})})
+barrier = threading.Barrier(4)
+sys.setswitchinterval(1e-5)
+
+def call(codec):
+    barrier.wait()
+    assert codec.decode_request(codec.encode_request((tree,))) == (tree,)
+    assert codec.decode_result(codec.encode_result(tree)) == tree
+
+with concurrent.futures.ThreadPoolExecutor(4) as pool:
+    for _ in range(25):
+        @rpcfw.service("Trees")
+        class Trees:
+            async def echo(self, tree: Tree) -> Tree: ...
+
+        list(pool.map(call, [proto_method(rpcfw.spec_of(Trees).methods["echo"])] * 4))
+"""
+
+
+def test_threads_can_make_their_first_calls_at_once_with_protobuf_in_pure_python():
+    environment = {**os.environ, "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"}
+    subprocess.run([sys.executable, "-c", RACING_THREADS], env=environment, check=True)
