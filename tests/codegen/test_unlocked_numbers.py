@@ -1,5 +1,6 @@
 """Over gRPC, a value never arrives in another field, even without a lock file."""
 
+import contextlib
 import textwrap
 from pathlib import Path
 
@@ -173,6 +174,99 @@ async def test_a_large_message_has_a_small_header_that_still_covers_the_outer_fi
             old,
             version("new", wide, ("    extra_200:", "    inserted: int = 0\n    extra_200:")),
         )
+
+
+WIDE = ('None" = None\n', 'None" = None\n' + "".join(f"    extra_{n}: int = 0\n" for n in range(400)))
+LATE_MOVES = {
+    "in the type that is cut off": (
+        "    extra_350: int = 0\n    extra_351: int = 0\n",
+        "    extra_351: int = 0\n    extra_350: int = 0\n",
+    ),
+    "in a later type": ("    first: int = 0\n    second: int = 0", "    second: int = 0\n    first: int = 0"),
+}
+DEEP = [
+    WIDE,
+    ("    extra_399: int = 0", "    extra_399: Pair | None = None"),
+    (
+        "class Payee(",
+        "class Pair(pydantic.BaseModel):\n    first: int = 0\n    second: int = 0\n\nclass Payee(",
+    ),
+]
+
+
+@pytest.mark.parametrize("move", LATE_MOVES)
+async def test_a_field_that_moves_after_the_listed_ones_needs_a_lock_file(version, move):
+    old, new = version("old", *DEEP), version("new", *DEEP, LATE_MOVES[move])
+    lock = Path(version("released", *DEEP, lock="").__file__.replace(".py", "_proto_lock.py")).read_text()
+    locked = version("locked", *DEEP, LATE_MOVES[move], lock=lock)
+    for caller, callee in [(old, new), (new, old)]:
+        with refused(MOVED):
+            await transfer("grpc", caller, callee)
+    await transfer("grpc", old, locked)
+    await transfer("grpc", locked, old)
+
+
+@pytest.mark.parametrize("change", ["appended parameter", "appended member", "renamed class", "renamed enum"])
+async def test_a_harmless_change_among_the_listed_fields_of_a_large_message_works(version, change):
+    old, new = version("old", *DEEP), version("new", *DEEP, HARMLESS[change])
+    await transfer("grpc", old, new)
+    await transfer("grpc", new, old)
+
+
+def test_equal_versions_agree_wherever_the_numbering_is_cut_off(version, monkeypatch):
+    codec = proto_method(rpcfw.spec_of(version("old").Bank).methods["transfer"])
+    for limit in range(150):
+        monkeypatch.setattr(versions, "_MAX_PART_CHARS", limit)
+        header = f"each/{versions._description.__wrapped__(codec)}/"
+        assert versions.verdict_on(codec, header).error is None
+
+
+SCALED = ("rows: AsyncIterator[int])", "rows: AsyncIterator[int], scale: int | None = None)")
+OPTIONAL_ROWS = ("AsyncIterator[int]", "AsyncIterator[int | None]")
+
+
+async def test_a_message_without_an_item_fails_the_stream(version):
+    old, new = version("old", SCALED), version("new", SCALED, OPTIONAL_ROWS)
+    for caller, callee in [(old, new), (new, old)]:
+        async with connected("grpc", callee.Bank()) as client:
+            with pytest.raises(RpcError, match="message after the first has no item in 'rows'") as caught:
+                await client.stub(caller.Bank).load(numbers())
+        assert caught.value.code is Code.INVALID_ARGUMENT
+
+
+async def assert_load_is_refused(way, caller, callee, text):
+    async with connected(way, callee.Bank()) as client:
+        for _ in range(2):  # the second call knows the server's answer
+            with refused(text):
+                await client.stub(caller.Bank).load(numbers())
+
+
+@BOTH
+async def test_a_stream_whose_item_has_a_new_number_is_refused(version, way):
+    lock = lock_of(version)
+    old, new = version("old", lock=lock), version("new", SCALED, OPTIONAL_ROWS, lock=lock)
+    await assert_load_is_refused(way, old, new, "has no parameter 'rows'")
+
+
+@BOTH
+async def test_the_first_parameter_beside_a_stream_needs_a_new_server(version, way):
+    lock = lock_of(version)
+    old, new = version("old", lock=lock), version("new", SCALED, lock=lock)
+    await assert_load_is_refused(way, new, old, "no parameters besides the stream 'rows'")
+    await transfer(way, old, new)
+    await transfer(way, new, new)
+
+
+async def test_a_cluster_sends_such_a_stream_to_a_new_server(version):
+    lock = lock_of(version)
+    old, new = version("old", lock=lock), version("new", SCALED, lock=lock)
+    async with connected("grpc", old.Bank(), new.Bank()) as client:
+        stub = client.stub(new.Bank)
+        results = []
+        for _ in range(6):
+            with contextlib.suppress(RpcError):  # the first refused stream may not be repeatable
+                results.append(await stub.load(numbers()))
+    assert results in ([3] * 5, [3] * 6)
 
 
 @pytest.mark.parametrize(("way", "expected"), [("grpc", 2), ("grpc proxy", 3)])

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from rpcfw._core.call import Call
+from rpcfw._core.failures.details import UNKNOWN_ARGUMENT
 from rpcfw._core.interface import REQUIRED, MethodSpec
 from rpcfw._core.interface.spec import is_reserved_name
 from rpcfw._core.interface.versions.outline import (
@@ -26,7 +27,7 @@ from rpcfw._core.interface.versions.outline import (
 from rpcfw._protocols.http.exchange import Headers
 from rpcfw._protocols.protobuf.descriptors import is_defined_by_proto, is_locked
 from rpcfw._protocols.protobuf.method import CustomCodec, ProtoMethod
-from rpcfw._protocols.protobuf.numbering import moved_entry, numbering_of
+from rpcfw._protocols.protobuf.numbering import digest_of_rest, moved_entry, numbering_of
 from rpcfw.errors import Code, RpcError
 
 HEADER: Final = "rpcfw-interface"
@@ -36,6 +37,8 @@ _ENCODED_HEADER: Final = HEADER.encode()
 _MAX_PART_CHARS: Final = 1500
 """The longest numbering and list of enum members. Many servers and proxies limit all headers together to 8 KiB."""
 _MAX_HEADER_CHARS: Final = 8192
+_FIRST_MESSAGE: Final = "0"
+"""In place of a field number, this says that a client stream starts with a message for the other arguments."""
 
 
 class VersionCheck:
@@ -51,9 +54,11 @@ class VersionCheck:
         # A single ``_pb2`` parameter is the request itself, and has no number.
         is_wrapped = codec.descriptor.input_type.file is codec.descriptor.containing_service.file
         fields = codec.descriptor.input_type.fields_by_name
-        parameters = [each for each in spec.parameters if is_wrapped and not each.is_stream]
+        parameters = spec.parameters if is_wrapped else ()
         self._numbers = {each.name: str(fields[each.name].number) for each in parameters}
         self._start = f"{'once' if is_direct else 'each'}/{_description(codec)}/"
+        if spec.stream_parameter is not None and codec.has_header:
+            self._start += f"{spec.stream_parameter.name}:{_FIRST_MESSAGE},"
         self._unknown: list[str] | None = None  # the parameters that the server lacks, once it has answered
         # Without defaults, every call sets the same parameters.
         is_constant = all(each.default is REQUIRED for each in parameters)
@@ -94,13 +99,16 @@ class VersionCheck:
 def _description(codec: ProtoMethod) -> str:
     """Return the parts of the header that are the same for all calls of a method."""
     numbering = "" if is_locked(codec.spec) else numbering_of(codec)
+    listed = _shortened(numbering)
+    if listed != numbering:
+        listed += f"+{digest_of_rest(numbering, listed)}"
     values = outline_of((), codec.spec.enum_members).members
     members = ",".join(":".join([key, *map(str, own)]) for key, own in values.items())
-    return f"{digest(codec.path)}/{_shortened(numbering)}/{_shortened(members)}"
+    return f"{digest(codec.path)}/{listed}/{_shortened(members)}"
 
 
 def _shortened(part: str) -> str:
-    """Remove entries from the end of a part of the header until it fits. Those entries are not compared."""
+    """Remove entries from the end of a part of the header until it fits."""
     return part if len(part) <= _MAX_PART_CHARS else part[: max(0, part.rfind(",", 0, _MAX_PART_CHARS))]
 
 
@@ -131,13 +139,20 @@ def _verdict(codec: ProtoMethod, header: str) -> Verdict:
     spec = codec.spec
     if key := moved_member(spec.enum_members, _parse_members(members)):
         return Verdict(error=lambda: moved_member_error(spec.path, key, "the server"))
-    if entry := moved_entry(codec, numbering, is_locked=is_locked(spec)):
+    listed, _, rest = numbering.partition("+")
+    if entry := moved_entry(codec, listed, is_locked=is_locked(spec)):
         return Verdict(error=lambda: _moved_entry_error(spec, entry))
+    # A digest cannot tell a moved field from an added one, so a lock file is trusted instead.
+    if rest and not is_locked(spec) and rest != digest_of_rest(numbering_of(codec), listed):
+        return Verdict(error=lambda: _moved_entry_error(spec, "a field after about the first 250"))
     known = [str(field.number) for field in codec.descriptor.input_type.fields]
     trailers = [(TRAILER, ",".join(known))] if scope == "once" else []
     for argument in filter(None, arguments.split(",")):
         name, number = argument.split(":")
-        if number not in known:
+        if number == _FIRST_MESSAGE:
+            if not codec.has_header:  # without trailers, the client also sends the header with its next call
+                return Verdict(error=functools.partial(_first_message_error, spec, name))
+        elif number not in known:
             return Verdict(trailers, functools.partial(unknown_argument_error, spec.path, name, "the server"))
     return Verdict(trailers)
 
@@ -145,6 +160,14 @@ def _verdict(codec: ProtoMethod, header: str) -> Verdict:
 def _parse_members(text: str) -> Members:
     entries = (entry.split(":") for entry in text.split(","))
     return {key: [*map(int, values)] for key, *values in entries}
+
+
+def _first_message_error(spec: MethodSpec, stream: str) -> RpcError:
+    message = (
+        f"{spec.path}: the server has no parameters besides the stream {stream!r}, and would read the other "
+        "arguments as an item; upgrade the server first, or remove those parameters from the client"
+    )
+    return RpcError(Code.FAILED_PRECONDITION, message, {UNKNOWN_ARGUMENT: stream}, executed=False)
 
 
 def _moved_entry_error(spec: MethodSpec, entry: str) -> RpcError:

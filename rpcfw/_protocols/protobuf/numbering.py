@@ -54,6 +54,14 @@ def numbering_of(codec: ProtoMethod) -> str:
     return ";".join(",".join(map(format_entry, entries)) for entries in types)
 
 
+def digest_of_rest(numbering: str, listed: str) -> str:
+    """Return the digest of a numbering from the type and entry at which another one, `listed`, is cut off."""
+    *whole_types, cut_type = listed.split(";")
+    rest = ";".join(numbering.split(";")[len(whole_types) :])
+    listed_entries = cut_type.count(",") + 1
+    return digest(rest.split(",", listed_entries)[-1])
+
+
 def moved_entry(codec: ProtoMethod, numbering: str, *, is_locked: bool) -> str:
     """Return a field or an enum value that a client numbers differently, or an empty string. Raises ValueError.
 
