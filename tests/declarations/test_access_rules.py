@@ -303,6 +303,23 @@ async def test_the_rule_of_an_object_that_a_service_delegates_to_is_checked(name
     assert outcomes == ["secret", "PERMISSION_DENIED"]
 
 
+async def test_describing_the_class_of_a_delegate_does_not_turn_off_its_rules():
+    @rpcfw.service
+    class Inner:
+        @admin
+        async def read(self) -> str:
+            return "secret"
+
+    @rpcfw.service
+    class Outer:
+        async def read(self) -> str:
+            return await Inner().read()
+
+    rpcfw.http.openapi(Inner)
+    async with in_memory(Outer(), middleware=[LOGIN]) as client:
+        assert await outcome(client.stub(Outer), "read", "guest") == "PERMISSION_DENIED"
+
+
 def traced(function):
     return functools.wraps(function)(lambda *arguments: function(*arguments))  # noqa: PLW0108  # a wrapper
 

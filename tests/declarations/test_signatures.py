@@ -537,6 +537,7 @@ def test_an_implementation_can_expect_the_base_of_a_typed_dict():
         name: str
 
     rpcfw.serve(service_for(Person, Named))
+    rpcfw.serve(service_for(Person | None, Named | None))
     for declared, own in ((Named, Person), (MaybeNamed, Named)):
         with pytest.raises(rpcfw.InterfaceError, match="would not be validated"):
             rpcfw.serve(service_for(declared, own))

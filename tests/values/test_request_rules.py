@@ -379,3 +379,13 @@ async def test_the_factory_of_a_table_without_validators_runs_once():
         seat: int
 
     assert (await received(Ticket, {"seat": 6}, "tcp")).id == 1
+
+
+async def test_a_length_applies_to_the_text_in_a_union_column():
+    class Coded(Table, table=True):
+        id: int = sqlmodel.Field(primary_key=True)
+        code: str | int = sqlmodel.Field(min_length=2, sa_type=sqlmodel.String)
+
+    assert (await received(Coded, {"id": 1, "code": "ab"}, "tcp")).code == "ab"
+    with pytest.raises(rpcfw.RpcError, match="at least 2"):
+        await received(Coded, {"id": 1, "code": "a"}, "tcp")

@@ -31,6 +31,7 @@ from rpcfw._core.interface import (
 )
 from rpcfw._core.interface.declare import RELEASE_HOOK
 from rpcfw._core.interface.implementation.lineage import hooks_of, lineage_of
+from rpcfw._core.interface.markers import record_served
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.metadata import pack_metadata, unpack_metadata
@@ -328,6 +329,7 @@ class ExportedObjects:
                     raise InterfaceError(f"{type(target).__name__} does not implement {method.path}")
             return spec
         spec = implemented_spec(spec, target)
+        record_served(type(target))
         for method in spec.methods.values():
             if hasattr(target, method.attribute) and offload_of(method, target) == "process":
                 raise InterfaceError(

@@ -10,7 +10,7 @@ from rpcfw._core.hints import parts_of
 from rpcfw._core.interface import MethodSpec, blocking_of, is_async, spec_of
 from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._core.interface.implementation.definitions import definitions_of
-from rpcfw._core.interface.markers import markers_of, record_remote
+from rpcfw._core.interface.markers import markers_of, record_remote, record_served
 from rpcfw._core.interface.options import NO_OPTIONS, attach, options_of
 from rpcfw._protocols.grpc.existing import interface_of, services_in
 from rpcfw._server.provider_plans import ServicerAdapter
@@ -69,6 +69,7 @@ def from_servicer(
     bases = {cls.__name__ for cls in type(servicer).__mro__}
     inherited = [each.name for each in services_in(module) if f"{each.name}Servicer" in bases]
     interface = interface_of(module, name or (inherited[0] if len(inherited) == 1 else None))
+    record_served(type(servicer))
     spans = instrumented_spans(interceptors)
     methods = {
         each.attribute: _implementation(servicer, each, interceptors, spans)

@@ -108,7 +108,7 @@ def _can_apply(note: object, node: Node) -> bool:
     """Return whether pydantic can apply a constraint to a type. It would raise TypeError for each value otherwise."""
     classes = [constrained_class(member) or member.cls for member in node.members]
     if any(getattr(note, name, None) is not None for name in ("min_length", "max_length")):
-        return all(cls is object or issubclass(cls, Sized) for cls in classes)
+        return any(cls is object or issubclass(cls, Sized) for cls in classes)
     if any(getattr(note, name, None) is not None for name in ("max_digits", "decimal_places")):
         return all(cls is decimal.Decimal for cls in classes)
     return True

@@ -317,7 +317,7 @@ def _can_apply_to(implemented: Any, declared: Any) -> bool:
         )
     groups = ((int, float), (*ARRAYS, *SETS, tuple, Iterable), MAPS)
     is_similar = any(declared_cls in group and implemented_cls in group for group in groups)
-    return is_similar or implemented_cls in getattr(declared_cls, "__mro__", ())
+    return is_similar or _is_base(implemented_cls, declared_cls)
 
 
 def _is_stricter(implemented: Any, declared: Any) -> bool:
