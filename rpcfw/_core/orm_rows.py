@@ -19,6 +19,8 @@ from rpcfw._core.tree.traits import has_input_validator_note
 
 _COMMIT_CHECKS = "_rpcfw_commit_checks"
 """The attribute of a session's transaction that holds its checks, which therefore end with the transaction."""
+_MAX_FLUSHES = 100
+"""A listener of a flush can make further changes, so SQLAlchemy's commit flushes up to this many times."""
 
 
 class SavedRows(NamedTuple):
@@ -107,8 +109,11 @@ def check_during_commit(rows: list[Any], check: Callable[[], None]) -> None:
     """
 
     def flush_and_check(session: Any) -> None:
-        session.flush()
-        if all(each is session for each in _unflushed_sessions(rows)):  # otherwise, another commit follows
+        for _ in range(_MAX_FLUSHES):
+            session.flush()
+            if not (session.new or session.dirty or session.deleted):
+                break
+        if not are_unflushed(rows):  # otherwise, the commit of another session follows
             check()
 
     for session in _unflushed_sessions(rows):
@@ -118,6 +123,8 @@ def check_during_commit(rows: list[Any], check: Callable[[], None]) -> None:
 
 
 def _run_checks(session: Any) -> None:
+    if session.in_nested_transaction():  # the event is also sent when a savepoint is released
+        return
     for check in getattr(session.get_transaction(), _COMMIT_CHECKS, ()):
         check(session)
 

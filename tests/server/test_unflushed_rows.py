@@ -148,3 +148,57 @@ async def test_a_commit_after_the_call_is_not_checked(engine, caplog):
         assert "returned an invalid value" in caplog.text
         session.commit()
     assert saved(engine) == [None]
+
+
+def in_savepoint(session):
+    with session.begin():
+        with session.begin_nested():
+            yield
+        session.get(Row, 1).name = "final"
+
+
+def in_two_commits(session):
+    yield
+    session.commit()
+    session.get(Row, 1).name = "final"
+    session.commit()
+
+
+def in_later_listener(session):
+    yield
+    sqlalchemy.event.listen(session, "before_commit", lambda _: setattr(session.get(Row, 1), "name", "final"))
+    session.commit()
+
+
+def in_third_flush(session):
+    names = [None, "final"]
+
+    @sqlalchemy.event.listens_for(session, "after_flush_postexec")
+    def rename(*_):
+        if names:
+            session.get(Row, 1).name = names.pop(0)
+
+    yield
+    session.commit()
+
+
+@pytest.mark.parametrize("middleware", [None, one_tenant_cache])
+@pytest.mark.parametrize(
+    ("name", "change", "expires"),
+    [
+        (None, in_savepoint, True),
+        ("draft", in_savepoint, True),
+        ("draft", in_third_flush, True),
+        ("draft", in_two_commits, False),
+        ("draft", in_later_listener, False),
+    ],
+)
+async def test_the_reply_has_the_final_values(engine, name, change, expires, middleware):
+    def provide():
+        with orm.Session(engine, expire_on_commit=expires) as session:
+            for _ in change(session):
+                yield session
+
+    reply = await outcome(adding(name, provide), "tcp", [middleware()] if middleware else [])
+    assert reply == {"id": 1, "name": "final"}
+    assert saved(engine) == ["final"]
