@@ -27,8 +27,12 @@ AGE: Final = ":age"
 """For replicated services: the seconds since the first attempt, if an earlier attempt may have been executed."""
 CHOSEN: Final = ":chosen"
 """Present if the caller supplied a binary key, so that the server must compare the arguments of its calls."""
+BY_CALLER: Final = "caller"
+"""The value of `CHOSEN` for a binary key that the caller has chosen."""
 FORWARDED: Final = "1"
-"""The value of `CHOSEN` if the key may have been generated for another call. Any other value marks a chosen key."""
+"""The value of `CHOSEN` for a binary key that may have been generated for another call."""
+GENERATED: Final = "generated"
+"""The value of `CHOSEN` for a generated key that a handler has received over gRPC, and forwards as text."""
 UNIQUE: Final = ":unique"
 """Added by `IdempotencyCache` if it has replaced a key, and no other tenant can send the new one."""
 KEY_ORIGIN: Final = "rpcfw-key-origin"
@@ -63,7 +67,9 @@ def has_generated_key(metadata: Mapping[str, str | bytes]) -> bool:
     if isinstance(key, bytes):
         return len(key) == GENERATED_KEY_BYTES and metadata.get(CHOSEN, FORWARDED) == FORWARDED
     # Over gRPC, a generated key is sent in hexadecimal, and so looks like a hash that the caller has chosen.
-    if KEY_ORIGIN in metadata:
+    if metadata.get(CHOSEN) == GENERATED:
+        may_be_generated = True
+    elif KEY_ORIGIN in metadata:
         may_be_generated = metadata[KEY_ORIGIN] == "generated"
     else:
         may_be_generated = metadata.get("user-agent") == "rpcfw"

@@ -50,6 +50,11 @@ async def member(service, folder, scheme="tcp", url=None, **settings):
         yield client
 
 
+def connect_with_keys(server, scheme):
+    url = str(server.endpoint).replace("tcp", scheme)
+    return rpcfw.connect(url, middleware=[IdempotencyKeys()], timeout_s=60)
+
+
 def create(stub, key, **metadata):
     return rpcfw.with_options(stub, metadata={":key": key, **metadata}).create()
 
@@ -135,7 +140,8 @@ async def test_a_guard_may_select_a_tenant_of_the_user(tmp_path, has_issuers):
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "grpc"])
-async def test_a_handler_can_forward_a_generated_key(tmp_path, scheme):
+@pytest.mark.parametrize("gateway_scheme", ["tcp", "grpc"])
+async def test_a_handler_can_forward_a_generated_key(tmp_path, scheme, gateway_scheme):
     async with member(service := invoices(), tmp_path, scheme) as backend:
 
         @rpcfw.service
@@ -145,10 +151,29 @@ async def test_a_handler_can_forward_a_generated_key(tmp_path, scheme):
                 return [await create(backend.stub(service), key) for _ in range(2)]
 
         async with (
-            rpcfw.serve(Gateway(), middleware=[IdempotencyCache()]) as server,
-            rpcfw.connect(server.endpoint, middleware=[IdempotencyKeys()], timeout_s=60) as client,
+            rpcfw.serve(Gateway(), middleware=[IdempotencyCache()], protocols=[Grpc()]) as server,
+            connect_with_keys(server, gateway_scheme) as client,
         ):
             assert await client.stub(Gateway).create() == [1, 1]
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "grpc"])
+async def test_a_forwarded_key_has_the_same_outcome_without_its_mark(tmp_path, scheme):
+    keys = []
+    async with member(service := invoices(shared_keys=True), tmp_path, scheme) as backend:
+
+        @rpcfw.service
+        class Gateway:
+            async def create(self) -> int:
+                keys.append(rpcfw.current_call().metadata[":key"])
+                return await create(backend.stub(service), keys[0])
+
+        async with (
+            rpcfw.serve(Gateway(), middleware=[IdempotencyCache()], protocols=[Grpc()]) as server,
+            connect_with_keys(server, "grpc") as client,
+        ):
+            assert await client.stub(Gateway).create() == 1
+        assert await create(backend.stub(service), keys[0]) == 1
 
 
 async def test_steps_follow_ups_and_sinks_can_pass_on_their_keys(tmp_path):
