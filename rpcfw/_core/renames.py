@@ -124,12 +124,15 @@ def find_renames(declared: object, data: _Encoded, written_with: Collection[Set[
 def removed_fields(
     declared: object, data: _Encoded, written_with: Collection[Set[str]]
 ) -> Iterator[tuple[Any, str, msgspec.Raw]]:
-    """Yield each decoded object whose class has lost a field, with the name and the stored value of that field."""
+    """Yield the decoded object, the name and the stored value of each lost field that no validator has carried over."""
     declared_keys = set[str]().union(*written_with)
     for each in _objects_in(node_of(declared), data):
         owner = _decoded(each.node, msgspec.msgpack.encode(each.stored))
-        for key in each.unknown:
-            if key in declared_keys and owner is not _NO_VALUE:
+        dropped = {key: each.stored[key] for key in each.unknown if key in declared_keys}
+        gained = [field for field in _fields_of(each.node) if field.name not in each.stored]
+        carried = {_source_of(field, owner, dropped) for field in gained if _is_set(field, owner)}
+        for key in dropped:
+            if key not in carried and owner is not _NO_VALUE:
                 yield owner, key, each.stored[key]
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import dataclasses
 import datetime
 import decimal
 import functools
@@ -289,6 +290,31 @@ def test_a_field_that_becomes_private_needs_one_start_with_both_names(caplog):
     renamed.load(both.save())
     assert renamed.instance.meters[0]._hits == 5
     assert "has no field 'hits'" in caplog.text
+
+
+def test_a_field_can_be_removed_beside_a_new_private_attribute_with_another_name(caplog):
+    assert restarted(meter("id", "hits")(hits=5), meter("id", "_reads"))._reads == 0
+    assert "has no field 'hits'" in caplog.text
+
+
+@pytest.mark.parametrize("private", ["_reads", "_hits"])
+def test_a_validator_can_rename_a_field_beside_a_new_private_attribute(private, caplog):
+    class Renamed(meter("id", "count", private)):
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def from_old_name(cls, data):
+            return {**data, "count": data["hits"]} if "hits" in data else data
+
+    assert restarted(meter("id", "hits")(hits=5), Renamed).count == 5
+    assert "has no field 'hits'" in caplog.text
+
+
+def test_a_dataclass_can_have_a_field_named_model_config():
+    @dataclasses.dataclass
+    class Job:
+        model_config: str = "small"
+
+    assert restarted(Job("large"), Job) == Job("large")
 
 
 def test_a_field_can_be_removed_beside_a_private_attribute_that_derives_it_or_cannot_hold_it(caplog):

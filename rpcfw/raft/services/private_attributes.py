@@ -247,12 +247,12 @@ class PrivateRename(Rename):
 def renames_to_private(
     declared: object, data: Any, classes: list[set[str]], new_names: Container[str]
 ) -> Iterator[PrivateRename]:
-    """Yield the fields of a stored value that seem to have become one of the private attributes in `new_names`."""
+    """Yield each field `name` of a stored value whose model now has `_name` instead, if that is in `new_names`."""
     for model, field, encoded in removed_fields(declared, data, classes):
-        for name in _names_of(type(model)):
+        name = f"_{field}"
+        if name in new_names and name in _names_of(type(model)):
             hint = _hints_of(type(model)).get(name, Any)
-            could_be_new_name = name in new_names and _could_hold(hint, MISSING, encoded)
-            if could_be_new_name and would_lose(encoded, node_of(hint), getattr(model, name, MISSING)):
+            if would_lose(encoded, node_of(hint), getattr(model, name, MISSING)):
                 yield PrivateRename(type(model).__name__, field, name)
 
 
