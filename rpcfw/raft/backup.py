@@ -9,7 +9,7 @@ from typing import Any
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.core import Configuration, HardState, Ready, Snapshot, Stored
 from rpcfw.raft.identity import save_backup_digest
-from rpcfw.raft.journal import Journal, JournalContents, snapshots_in
+from rpcfw.raft.journal import Journal, JournalContents, snapshots_in, unreached_snapshot
 from rpcfw.raft.machine import Diverged, UnknownCommand
 from rpcfw.raft.records import JournalDamaged, is_torn
 from rpcfw.raft.services.declaration import is_replicated
@@ -145,6 +145,8 @@ async def _read(storage: Storage, force: bool) -> Stored:
         log_ends_earlier = log.snapshot.index == 0 and log.last_index < oldest.index
         if recorded_file_is_gone or log_ends_earlier:
             log.snapshot = oldest
+    if not force and (damage := await unreached_snapshot(storage, log.stored())):
+        raise JournalDamaged(f"{damage}. Restore a backup, or recover what remains with --force (force=True)")
     if log.hard_state.recovery:
         logger.warning("this member had not caught up, so acknowledged commands may be missing")
     return log.stored()

@@ -17,6 +17,7 @@ from rpcfw._core.runtime.shielding import shielded
 from rpcfw._core.text.logs import get_logger
 from rpcfw.crash_points import crash_point
 from rpcfw.raft.core import Entry, HardState, Ready, Snapshot, Stored
+from rpcfw.raft.core.log import Log
 from rpcfw.raft.records import HEADER, JournalDamaged, Record, Restored, decode, encode, is_torn
 from rpcfw.storage import Storage
 
@@ -24,6 +25,10 @@ logger = get_logger("rpcfw_raft")
 
 _SEGMENT, _STATE = "log-", "state-"
 _PIECE_BYTES = 4 * 2**20
+RECOVER_SOLE_VOTER = (
+    "If the cluster has another voter, restart this member with an empty directory and `rpcfw run --join`. Otherwise, "
+    "restore a backup into an empty directory; `rpcfw raft salvage --force` creates one from the remaining commands"
+)
 
 
 class JournalContents:
@@ -149,12 +154,11 @@ class Journal:
             damage = (
                 f"journal file {name} is damaged at byte {end}, in a write that may have been acknowledged"
             )
+            if not is_corrupt:
+                damage = f"journal file {name} ends before entry {acknowledged}, which was acknowledged"
             # Recovery needs another voter. The lost write may have added one, so the message covers both cases.
             if len(stored.configurations[-1].voters) < 2:
-                raise JournalDamaged(
-                    f"{damage}. If the cluster has another voter, restart this member with an empty directory. "
-                    "Otherwise, restore a backup, or recover the earlier commands with `rpcfw raft salvage --force`"
-                )
+                raise JournalDamaged(f"{damage}. {RECOVER_SOLE_VOTER}")
             logger.error("%s; this member does not count towards a majority until it has caught up", damage)
             # One atomic replacement removes the damage and records the recovery.
             # The random number identifies this recovery (see `core.recovery`). 0 would mean "not recovering".
@@ -327,3 +331,17 @@ async def snapshots_in(storage: Storage) -> list[Snapshot]:
     """Return the index and term of each state file, oldest first."""
     names = sorted(name for name in await storage.list_files() if re.fullmatch(rf"{_STATE}\d+-\d+", name))
     return [Snapshot(int(index), int(term)) for _, index, term in (name.split("-") for name in names)]
+
+
+async def unreached_snapshot(storage: Storage, stored: Stored) -> str | None:
+    """Describe the damage if the journal of a sole voter ends before one of its snapshots.
+
+    A sole voter receives no snapshots, so its own journal has reached each one.
+    """
+    if len(stored.configurations[-1].voters) > 1:
+        return None
+    last_index = Log(stored.snapshot, stored.entries).last_index
+    for snapshot in await snapshots_in(storage):
+        if snapshot.index > last_index:
+            return f"the journal is missing or ends before snapshot file {_state_file(snapshot)}"
+    return None

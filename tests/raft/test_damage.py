@@ -142,13 +142,46 @@ async def test_a_snapshot_shows_that_the_journal_of_a_single_member_was_cut():
     await journal.save_state(Snapshot(2, 1), b'["one", "two"]')
     whole = await storage.read(LOG)
     await storage.replace(LOG, start)
-    with pytest.raises(JournalDamaged, match="salvage --force"):
+    with pytest.raises(JournalDamaged, match=r"ends before snapshot file state-0+2-1.*salvage --force"):
         await open_journal(storage, voters[0], voters)
+    with pytest.raises(JournalDamaged, match=r"ends before snapshot file state-0+2-1.*--force"):
+        await raft.salvage(storage, Words())
     assert await raft.salvage(storage, Words(), force=True) == b'["one", "two"]'
     # A crash before the journal records the snapshot is not damage.
     await storage.replace(LOG, whole)
     _, _, stored = await open_journal(storage, voters[0], voters)
     assert len(stored.entries) == 2
+
+
+async def test_a_single_member_with_only_a_snapshot_does_not_start_empty():
+    _, storage = at_once()
+    voters = (address("n1"),)
+    await raft.restore(storage, b'["one"]', voters)
+    await storage.remove(LOG)  # a crash during the restore has the same effect
+    with pytest.raises(JournalDamaged, match=r"--join.*into an empty directory.*salvage --force"):
+        await open_journal(storage, voters[0], voters)
+    with pytest.raises(JournalDamaged, match="--force"):
+        await raft.salvage(storage, Words())
+    assert await raft.salvage(storage, Words(), force=True) == b'["one"]'
+    await open_journal(storage, voters[0], voters=())
+
+
+async def test_a_follower_may_crash_before_it_records_a_snapshot_of_the_leader():
+    _, storage = at_once()
+    voters = (address("n1"), address("n2"))
+    journal, _ = await Journal.open(storage, Stored.first(*voters))
+    await journal.write(ready(entry(1, data=b"one"), hard_state=HardState(1)))
+    await journal.save_state(Snapshot(2, 1), b'["one", "two"]')
+    assert await raft.salvage(storage, Words()) == b'["one"]'
+    await open_journal(storage, voters[0], voters)
+
+
+async def test_an_empty_member_can_only_join_with_an_ineffective_url_option():
+    _, storage = at_once()
+    voters = ("tcp://n1:1?timeout_s=5", "tcp://n2:1?timeout_s=5")
+    with pytest.raises(ValueError, match=r"timeout_s.*join=True"):
+        await open_journal(storage, voters[0], voters)
+    await open_journal(storage, voters[0], voters=())
 
 
 async def test_a_state_of_several_pieces_is_loaded_whole(monkeypatch):
