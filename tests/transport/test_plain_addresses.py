@@ -159,7 +159,7 @@ async def test_a_server_with_a_ca_says_whether_it_verifies_clients(authority, tm
     own = write_certificate(authority, tmp_path, "127.0.0.1")
     listen = f"tls://127.0.0.1:0?cert={own.certificate}&key={own.key}&ca={own.ca}"
     with pytest.raises(
-        ValueError, match=r"would still accept clients without a certificate.*verify_client=1"
+        ValueError, match=r"would still accept clients without a certificate.*verify_client=1.*listen="
     ):
         await rpcfw.serve(Payroll(), listen=listen).start()
     async with (
