@@ -249,6 +249,18 @@ async def test_a_class_that_other_code_may_protect_is_only_served_by_name(
         "def show(mine):\n    print(mine)\ndef main():\n    mine = Mine()\n    rpcfw.serve(mine)",
         "def ask():\n    mine = client.stub(Mine)\n    print(mine)\ndef main():\n    mine = Mine()",
         "mine = Mine()\ndef show(mine):\n    print(mine)",
+        "def create():\n    mine = Mine()\n    return mine\ndef main():\n    rpcfw.serve(create())",
+        "def main():\n    mine = Mine(1) if __doc__ else Mine()\n    rpcfw.serve(mine)",
+        "def main():\n    mine, limit = Mine(), 1\n    rpcfw.serve(mine)",
+        "def main():\n    mine = Mine()\n    mine.other = Mine()\n    rpcfw.serve(mine)",
+        "def main(mine=None):\n    if mine is None:\n        mine = Mine()\n    rpcfw.serve(mine)",
+        "def main():\n    services = {1: Mine()}\n    rpcfw.serve(*services.values())",
+        "def main():\n    services = []\n    services.append(Mine())\n    rpcfw.serve(*services)",
+        "import contextlib\n@contextlib.asynccontextmanager\nasync def create():\n    yield Mine()",
+        "def main():\n    def create():\n        return Mine()\n    rpcfw.serve(create())\nlambda: run(main())",
+        "    async def pop(self) -> int: ...\nasync def main():\n    print(await Mine().pop())",
+        "    @classmethod\n    def version(cls): return 1\ndef main():\n    print(Mine.version())",
+        "    @classmethod\n    def new(cls): return cls()\ndef main():\n    rpcfw.serve(Mine.new())",
     ],
 )
 async def test_a_class_that_no_other_code_receives_is_served(tmp_path: Path, ending: str) -> None:
@@ -273,6 +285,17 @@ async def test_a_class_that_no_other_code_receives_is_served(tmp_path: Path, end
         ("protected(mine)\n    def other():\n        mine = 1\nmine = Mine()", "mine to protected()"),
         ("def start(): protected(mine)\n    mine = Mine()", "mine to protected()"),
         ("def start(mine=mine): protected(mine)\n    mine = Mine()", "mine to protected()"),
+        ("services = {1: Mine()}; protected(*services.values())", "services to protected()"),
+        ("services = {1: Mine()}; protected(services[1])", "services to protected()"),
+        ("services = {}; services[1] = Mine(); protected(*services.values())", "services to protected()"),
+        ("services = [Mine()]; protected(services.pop())", "services to protected()"),
+        ("protected(mine or Mine())", "Mine() to protected()"),
+        (
+            "protected(outer())\ndef outer():\n    def new(): return Mine()\n    return new",
+            "outer() to protected()",
+        ),
+        ("services.append(Mine())", "Mine() to services.append()"),
+        ("them = []; them.append(Mine()); rpcfw.serve(*them); protected(*them)", "them to protected()"),
     ],
 )
 async def test_an_object_that_may_reach_other_code_is_only_served_by_name(
@@ -283,6 +306,33 @@ async def test_an_object_that_may_reach_other_code_is_only_served_by_name(
         load("guarded.py")
     assert f"because line 12 passes {reason}. " in str(caught.value)
     assert await served("guarded.py:Mine") == ["Mine"]
+
+
+@pytest.mark.parametrize(
+    ("method", "argument"),
+    [
+        ("@classmethod\n    def from_env(cls): return cls()", "Mine.from_env()"),
+        ("@staticmethod\n    def from_env() -> 'Mine': ...", "Mine.from_env()"),
+        ("def _configure(self): return self", "Mine()._configure()"),
+        ("def _configure(self) -> 'Self': ...", "Mine()._configure()._configure()"),
+    ],
+)
+def test_an_object_is_followed_through_a_method_that_returns_it(
+    tmp_path: Path, method: str, argument: str
+) -> None:
+    (tmp_path / "guarded.py").write_text(f"{GUARDED}    {method}\ndef main():\n    protected({argument})")
+    with pytest.raises(CommandError, match=r"passes Mine\S+ to protected"):
+        load("guarded.py")
+
+
+async def test_the_advice_for_several_services_serves_all_of_them(tmp_path: Path) -> None:
+    source = GUARDED + GUARDED.replace("Mine", "Yours") + "def main():\n    protected(Mine(), Yours())\n"
+    (tmp_path / "guarded.py").write_text(source)
+    with pytest.raises(CommandError) as caught:
+        load("guarded.py")
+    assert str(caught.value).endswith("define `to_serve = [Mine, Yours]` and use guarded.py:to_serve")
+    (tmp_path / "advised.py").write_text(f"{source}to_serve = [Mine, Yours]")
+    assert await served("advised.py:to_serve") == ["Mine", "Yours"]
 
 
 async def test_a_module_without_source_is_only_served_by_name(tmp_path: Path) -> None:
