@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
-from collections.abc import AsyncIterator, Sequence
+import socket
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from typing import Any, cast
 
 import pytest
@@ -12,7 +14,9 @@ import pytest_asyncio
 
 import rpcfw
 from rpcfw import CallKind, Client, Code, RpcError, Server
+from rpcfw._core.metadata import Metadata, unpack_metadata
 from rpcfw._protocols.native.datagram import DatagramChannel
+from rpcfw._protocols.native.wire.frames import HEADER_BYTES, split_metadata
 from rpcfw.middleware import ConcurrencyLimit
 from tests.seed import seeded_rng
 from tests.support.contract import KINDS, Contract, Service, Step, call
@@ -124,37 +128,43 @@ class OldUsers:
         self.deleted = asyncio.Queue[str]()
 
     @rpcfw.method(oneway=True)
-    async def delete(self, name: str) -> None:
+    async def delete(self, name: str, reason: str = "") -> None:
         self.deleted.put_nowait(name)
 
-    @rpcfw.method(oneway=True)
-    async def purge(self, name: str) -> None:
-        self.deleted.put_nowait(name)
+
+@dataclasses.dataclass
+class Owner:
+    name: str
+
+    def __eq__(self, other: Any) -> bool:
+        return bool(self.name == other.name)  # raises AttributeError for None
+
+    def __hash__(self) -> int:
+        return hash(self.name)
 
 
 @rpcfw.service("tests.udp.Users")
 class NewUsers:
     @rpcfw.method(oneway=True)
     async def delete(
-        self, name: str, dry_run: bool = False, keep: Sequence[str] = (), note: bytes = b"", limit: float = 0
+        self,
+        name: str,
+        reason: str = "",
+        *,
+        dry_run: bool = False,
+        keep: Sequence[str] = (),
+        ages: tuple[float, float] = (0, 0),
+        heir: Owner | None = None,
     ) -> None: ...
 
     @rpcfw.method(oneway=True)
-    async def purge(self, name: str, region: str) -> None: ...
+    async def purge(self, name: str) -> None: ...
 
 
-@pytest.mark.parametrize(
-    ("method", "arguments"),
-    [
-        ("delete", {"dry_run": True}),
-        ("delete", {"keep": ["mail"]}),
-        ("delete", {"note": b"x" * 40_000}),
-        ("purge", {"region": "eu"}),
-    ],
-)
+@pytest.mark.parametrize("arguments", [{"dry_run": True}, {"keep": ["mail"]}, {"heir": Owner("bob")}])
 @pytest.mark.parametrize("middleware", [[], [ConcurrencyLimit(10)]], ids=["bare", "middleware"])
 async def test_a_call_only_runs_if_the_parameters_that_the_server_lacks_have_their_defaults(
-    method: str, arguments: dict[str, Any], middleware: list[Any], caplog: pytest.LogCaptureFixture
+    arguments: dict[str, Any], middleware: list[Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     old = OldUsers()
     async with (
@@ -162,8 +172,29 @@ async def test_a_call_only_runs_if_the_parameters_that_the_server_lacks_have_the
         rpcfw.connect(server.endpoint) as client,
     ):
         users = client.stub(NewUsers)
-        await getattr(users, method)("ada", **arguments)
-        await users.delete("bob")
-        await users.delete("eve", dry_run=False, keep=[], limit=0.0)
+        await users.delete("ada", "left", **arguments)
+        await users.delete("bob", "left")
+        await users.delete("eve", dry_run=False, keep=[], ages=(0.0, 0.0))
         assert [await old.deleted.get(), await old.deleted.get()] == ["bob", "eve"]
-    assert f"Users/{method} failed with FAILED_PRECONDITION: it sets a parameter that this" in caplog.text
+    assert "Users/delete failed with FAILED_PRECONDITION: it sets a parameter that this" in caplog.text
+
+
+async def test_a_datagram_only_lists_the_optional_parameters_that_its_call_sets() -> None:
+    loop = asyncio.get_running_loop()
+    with socket.socket(type=socket.SOCK_DGRAM) as receiver:
+        receiver.setblocking(False)
+        receiver.bind(("127.0.0.1", 0))
+
+        async def metadata_of(sending: Awaitable[None]) -> Metadata:
+            await sending
+            datagram = await loop.sock_recv(receiver, 1024)
+            return unpack_metadata(split_metadata(datagram[HEADER_BYTES:], 1024)[0])
+
+        async with rpcfw.connect(f"udp://127.0.0.1:{receiver.getsockname()[1]}") as client:
+            users = client.stub(NewUsers)
+            assert list(await metadata_of(users.purge("ada"))) == [":method"]
+            for _ in range(2):  # the second round uses the cache
+                assert list(await metadata_of(users.delete("ada", keep=[]))) == [":method"]
+                assert (await metadata_of(users.delete("ada", "left")))[":parameters"] == "reason"
+                listed = await metadata_of(users.delete("ada", "left", dry_run=True))
+                assert listed[":parameters"] == "reason,dry_run"

@@ -16,7 +16,7 @@ import pytest
 import rpcfw
 import rpcfw.blocking
 from rpcfw import CallRoute, ClusterOptions, Code, RpcError
-from rpcfw._core.interface.versions.outline import _is_default
+from rpcfw._core.interface.versions.outline import is_default
 from rpcfw._protocols.native.server.requests import ServerRequests
 from rpcfw.auth import public
 from rpcfw.breaker import ConsecutiveFailures
@@ -291,9 +291,9 @@ def test_a_value_that_cannot_be_compared_is_not_the_default():
     class Weights:
         values: object
 
-    assert not _is_default(np.zeros(2), None)
-    assert not _is_default([np.zeros(2)], (0,))
-    assert not _is_default(Weights(np.zeros(2)), Weights(0))
+    assert not is_default(np.zeros(2), None)
+    assert not is_default([np.zeros(2)], (0,))
+    assert not is_default(Weights(np.zeros(2)), Weights(0))
 
 
 async def test_a_rejected_caller_does_not_end_the_check_on_a_server_without_reflection():

@@ -111,19 +111,20 @@ def moved_member_error(path: str, key: str, server: str) -> RpcError:
 def set_arguments(method: MethodSpec, arguments: Sequence[object], names: Collection[str]) -> Iterator[str]:
     """Yield those of some parameters to which a call gives another value than their default."""
     for parameter, value in zip(method.parameters, arguments, strict=True):
-        if parameter.name in names and not _is_default(value, parameter.default):
+        if parameter.name in names and not is_default(value, parameter.default):
             yield parameter.name
 
 
-def _is_default(value: object, default: object) -> bool:
+def is_default(value: object, default: object) -> bool:
+    """Return whether an argument equals its parameter's default, so that a server may ignore it."""
     if value is default:
         return True
     # A handler that forwards its arguments has received a default such as `()` as a list.
     if isinstance(value, list | tuple) and isinstance(default, list | tuple):
-        return len(value) == len(default) and all(map(_is_default, value, default))
+        return len(value) == len(default) and all(map(is_default, value, default))
     try:
         return (value == default) is True  # comparing arrays does not return a bool
-    except (TypeError, ValueError, ArithmeticError):  # for example, a class that contains an array
+    except Exception:  # for example, a class that contains an array, or whose `__eq__` expects its own type
         return False
 
 
