@@ -212,24 +212,24 @@ async def test_middleware_of_clients_keeps_no_class_from_being_served(tmp_path: 
 
 
 @pytest.mark.parametrize(
-    "statement",
+    ("statement", "called"),
     [
-        "protected(Mine())",
-        "protected(service=Mine())",
-        "protected([Mine()])",
-        "common.serve(Mine())",
-        "from common import serve; serve(Mine())",
-        "rpcfw.http.asgi(Mine())",
-        "rpcfw.serve(Mine(), **options())",
+        ("protected(Mine())", "protected()"),
+        ("protected(service=Mine())", "protected()"),
+        ("protected([Mine()])", "protected()"),
+        ("common.serve(Mine())", "common.serve()"),
+        ("from common import serve; serve(Mine())", "serve()"),
+        ("rpcfw.http.asgi(Mine())", "rpcfw.http.asgi()"),
+        ("rpcfw.serve(Mine(), **options())", "rpcfw.serve(**...)"),
     ],
 )
 async def test_a_class_that_other_code_may_protect_is_only_served_by_name(
-    tmp_path: Path, statement: str
+    tmp_path: Path, statement: str, called: str
 ) -> None:
     (tmp_path / "guarded.py").write_text(f"{GUARDED}def main():\n    {statement}")
     with pytest.raises(CommandError) as caught:
         load("guarded.py")
-    assert "such as a Login, because line 12 may pass Mine() to other code. " in str(caught.value)
+    assert f"such as a Login, because line 12 passes Mine() to {called}. " in str(caught.value)
     assert str(caught.value).endswith("use guarded.py:Mine")
     assert await served("guarded.py:Mine") == ["Mine"]
 
@@ -249,10 +249,18 @@ async def test_a_class_that_other_code_may_protect_is_only_served_by_name(
         "def show(mine):\n    print(mine)\ndef main():\n    mine = Mine()\n    rpcfw.serve(mine)",
         "def ask():\n    mine = client.stub(Mine)\n    print(mine)\ndef main():\n    mine = Mine()",
         "mine = Mine()\ndef show(mine):\n    print(mine)",
-        "def create():\n    return Mine()\ndef main():\n    rpcfw.serve(create())",
-        "def main():\n    services = [Mine()]\n    rpcfw.serve(*services)",
-        "def main():\n    inner = Mine()\n    rpcfw.serve(Mine(inner), Mine(other=Mine()))",
-        "async def main():\n    mine: Mine = Mine()\n    async with mine, Mine():\n        rpcfw.serve(mine)",
+        "def create():\n    mine = Mine()\n    return mine\ndef main():\n    rpcfw.serve(create())",
+        "def main():\n    mine = Mine(1) if __doc__ else Mine()\n    rpcfw.serve(mine)",
+        "def main():\n    mine, limit = Mine(), 1\n    rpcfw.serve(mine)",
+        "def main():\n    mine = Mine()\n    mine.other = Mine()\n    rpcfw.serve(mine)",
+        "def main(mine=None):\n    if mine is None:\n        mine = Mine()\n    rpcfw.serve(mine)",
+        "def main():\n    services = {1: Mine()}\n    rpcfw.serve(*services.values())",
+        "def main():\n    services = []\n    services.append(Mine())\n    rpcfw.serve(*services)",
+        "import contextlib\n@contextlib.asynccontextmanager\nasync def create():\n    yield Mine()",
+        "def main():\n    def create():\n        return Mine()\n    rpcfw.serve(create())\nlambda: run(main())",
+        "    async def pop(self) -> int: ...\nasync def main():\n    print(await Mine().pop())",
+        "    @classmethod\n    def version(cls): return 1\ndef main():\n    print(Mine.version())",
+        "    @classmethod\n    def new(cls): return cls()\ndef main():\n    rpcfw.serve(Mine.new())",
     ],
 )
 async def test_a_class_that_no_other_code_receives_is_served(tmp_path: Path, ending: str) -> None:
@@ -261,43 +269,70 @@ async def test_a_class_that_no_other_code_receives_is_served(tmp_path: Path, end
 
 
 @pytest.mark.parametrize(
-    "statement",
+    ("statement", "reason"),
     [
-        "mine = Mine(); protected(mine)",
-        "mine: Mine = Mine(); protected(services=[mine])",
-        "with Mine() as mine: protected(mine)",
-        "mine = Mine(); other = mine; protected(other)",
-        "services = [Mine()]; protected(*services)",
-        "app.service = Mine(); protected(app.service)",
-        "protected(create())\ndef create():\n    mine = Mine()\n    return mine",
-        "protected(mine)\nmine = Mine()",
-        "protected(mine)\nmine = None if __doc__ else Mine()",
-        "protected({1: mine})\nmine = Mine()",
-        "protected(mine)\ndef create():\n    global mine\n    mine = Mine()",
-        "protected(mine)\n    def other():\n        mine = 1\nmine = Mine()",
-        "def start(): protected(mine)\n    mine = Mine()",
-        "def start(mine=mine): protected(mine)\n    mine = Mine()",
-        "services = {1: Mine()}; protected(*services.values())",
-        "services = {}; services[1] = Mine(); protected(services[1])",
-        "mine = Mine(); protected(mine or None)",
-        "first = mine = Mine(); protected(mine)",
-        "mine, limit = Mine(), 1; protected(mine)",
-        "for mine in [Mine()]: protected(mine)",
-        "protected(mine := Mine())",
-        "protected(lambda: Mine())",
-        "services = [Mine()]; protected(services.pop())",
-        "protected(create)\ndef create():\n    return Mine()",
-        "protected(*(Mine() for _ in range(1)))",
-        "mine = Mine(); protected(Mine(mine))",
+        ("mine = Mine(); protected(mine)", "mine to protected()"),
+        ("mine: Mine = Mine(); protected(services=[mine])", "mine to protected()"),
+        ("with Mine() as mine: protected(mine)", "mine to protected()"),
+        ("mine = Mine(); other = mine; protected(other)", "other to protected()"),
+        ("services = [Mine()]; protected(*services)", "services to protected()"),
+        ("app.service = Mine(); protected(app.service)", "app.service to protected()"),
+        ("protected(create())\ndef create():\n    mine = Mine()\n    return mine", "create() to protected()"),
+        ("protected(mine)\nmine = Mine()", "mine to protected()"),
+        ("protected(mine)\nmine = None if __doc__ else Mine()", "mine to protected()"),
+        ("protected({1: mine})\nmine = Mine()", "mine to protected()"),
+        ("protected(mine)\ndef create():\n    global mine\n    mine = Mine()", "mine to protected()"),
+        ("protected(mine)\n    def other():\n        mine = 1\nmine = Mine()", "mine to protected()"),
+        ("def start(): protected(mine)\n    mine = Mine()", "mine to protected()"),
+        ("def start(mine=mine): protected(mine)\n    mine = Mine()", "mine to protected()"),
+        ("services = {1: Mine()}; protected(*services.values())", "services to protected()"),
+        ("services = {1: Mine()}; protected(services[1])", "services to protected()"),
+        ("services = {}; services[1] = Mine(); protected(*services.values())", "services to protected()"),
+        ("services = [Mine()]; protected(services.pop())", "services to protected()"),
+        ("protected(mine or Mine())", "Mine() to protected()"),
+        (
+            "protected(outer())\ndef outer():\n    def new(): return Mine()\n    return new",
+            "outer() to protected()",
+        ),
+        ("services.append(Mine())", "Mine() to services.append()"),
+        ("them = []; them.append(Mine()); rpcfw.serve(*them); protected(*them)", "them to protected()"),
     ],
 )
 async def test_an_object_that_may_reach_other_code_is_only_served_by_name(
-    tmp_path: Path, statement: str
+    tmp_path: Path, statement: str, reason: str
 ) -> None:
     (tmp_path / "guarded.py").write_text(f"{GUARDED}def main():\n    {statement}")
-    with pytest.raises(CommandError, match=r"because line \d+ may pass \S+ to other code"):
+    with pytest.raises(CommandError) as caught:
         load("guarded.py")
+    assert f"because line 12 passes {reason}. " in str(caught.value)
     assert await served("guarded.py:Mine") == ["Mine"]
+
+
+@pytest.mark.parametrize(
+    ("method", "argument"),
+    [
+        ("@classmethod\n    def from_env(cls): return cls()", "Mine.from_env()"),
+        ("@staticmethod\n    def from_env() -> 'Mine': ...", "Mine.from_env()"),
+        ("def _configure(self): return self", "Mine()._configure()"),
+        ("def _configure(self) -> 'Self': ...", "Mine()._configure()._configure()"),
+    ],
+)
+def test_an_object_is_followed_through_a_method_that_returns_it(
+    tmp_path: Path, method: str, argument: str
+) -> None:
+    (tmp_path / "guarded.py").write_text(f"{GUARDED}    {method}\ndef main():\n    protected({argument})")
+    with pytest.raises(CommandError, match=r"passes Mine\S+ to protected"):
+        load("guarded.py")
+
+
+async def test_the_advice_for_several_services_serves_all_of_them(tmp_path: Path) -> None:
+    source = GUARDED + GUARDED.replace("Mine", "Yours") + "def main():\n    protected(Mine(), Yours())\n"
+    (tmp_path / "guarded.py").write_text(source)
+    with pytest.raises(CommandError) as caught:
+        load("guarded.py")
+    assert str(caught.value).endswith("define `to_serve = [Mine, Yours]` and use guarded.py:to_serve")
+    (tmp_path / "advised.py").write_text(f"{source}to_serve = [Mine, Yours]")
+    assert await served("advised.py:to_serve") == ["Mine", "Yours"]
 
 
 async def test_a_module_without_source_is_only_served_by_name(tmp_path: Path) -> None:
