@@ -158,6 +158,40 @@ async def test_a_handler_can_forward_a_generated_key(tmp_path, scheme, gateway_s
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "grpc"])
+async def test_a_forwarded_key_is_not_reused_with_other_arguments_through_a_protocol(tmp_path, scheme):
+    @rpcfw.service
+    class Stock(Protocol):
+        async def reserve(self, item: str) -> str: ...
+
+    @raft.replicated
+    class Implementation(Stock):
+        count: int
+
+        async def reserve(self, item: str) -> str:
+            self.count += 1
+            return item
+
+    async with member(Implementation, tmp_path, scheme) as backend:
+
+        @rpcfw.service
+        class Gateway:
+            async def order(self) -> str:
+                key = rpcfw.current_call().metadata[":key"]
+                stock = rpcfw.with_options(backend.stub(Stock), metadata={":key": key})
+                await stock.reserve("apple")
+                try:
+                    return await stock.reserve("pear")
+                except rpcfw.RpcError as error:
+                    return error.code.name
+
+        async with (
+            rpcfw.serve(Gateway(), middleware=[IdempotencyCache()]) as server,
+            connect_with_keys(server, "tcp") as client,
+        ):
+            assert await client.stub(Gateway).order() == "INVALID_ARGUMENT"
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "grpc"])
 async def test_a_forwarded_key_has_the_same_outcome_without_its_mark(tmp_path, scheme):
     keys = []
     async with member(service := invoices(shared_keys=True), tmp_path, scheme) as backend:
