@@ -9,7 +9,7 @@ import rpcfw
 from rpcfw._protocols.grpc.http2.link import ResetCode
 from rpcfw._protocols.native.wire.frames import CHUNK
 from tests.protocols.grpc.raw import framed
-from tests.protocols.grpc.service import error_of, request, served
+from tests.protocols.grpc.service import Lab, codec_of, error_of, request, served
 from tests.protocols.simulated_link import CRAWLING, MIB, both_protocols, on_link, read_all, running
 from tests.support.virtual_time import now, virtual_time
 
@@ -97,10 +97,11 @@ async def test_endless_traffic_does_not_keep_other_requests_open(traffic):
         upload = peer.start(path, header, end=False)
         streams = [peer.start(ECHO_PATH, ECHO_BODY[:10], end=False) for _ in range(20)]
         _, body = request("echo", bytes(2000))
+        item = framed(codec_of(Lab, "consume").encode_item(bytes(2000)))
 
         def send():
             if traffic == "client stream":
-                peer.engine.send_data(upload, body)
+                peer.engine.send_data(upload, item)
             elif traffic == "calls":
                 peer.start(ECHO_PATH, body)
             elif traffic == "slow requests":
