@@ -24,6 +24,7 @@ OF_LIBRARIES = {
     *("_json_serializer", "_sa_original_init"),  # SQLAlchemy
     *("_instance", "_filter", "_propagators"),  # OpenTelemetry
     *("_all_metric_readers", "_metric_producers", "_instrument_class_temporality"),  # its SDK
+    *("_shutdown", "_daemon_thread"),  # its periodic reader
     *("_ssl_protocol", "_transport", "_event_loop_policy"),  # asyncio
     "_nest_patched",  # nest_asyncio
 }
