@@ -308,3 +308,15 @@ async def test_the_error_for_an_argument_does_not_quote_the_object(kind, many, c
             )
     assert raised.value.code is rpcfw.Code.INVALID_ARGUMENT
     assert "hunter2" not in f"{raised.value!r} {caplog.text}"
+
+
+class Byline(NamedTuple):
+    year: int
+    author: str
+
+
+@pytest.mark.parametrize("row", [Byline, tuple[int, str], tuple[int | str, ...]])
+def test_each_item_of_a_named_tuple_is_searched(row):
+    rows = [Byline(2026, "ann")] * 20
+    assert msgspec.msgpack.decode(plan_of(list[row]).encode(rows)) == [[2026, "ann"]] * 20
+    assert_rejected_natively(list[row], [*rows, Byline(2027, AccountDataclass())])

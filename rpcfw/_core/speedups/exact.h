@@ -42,7 +42,8 @@ static inline int matches(PyObject *expected, PyObject *value, int depth) {
 
 static int items_match(PyObject *expected, PyObject *value, int depth) {
     if (expected == Py_None) return 1;
-    PyObject *items = PyList_CheckExact(value) ? Py_NewRef(value) : PySequence_Tuple(value);
+    int is_tuple = PyTuple_Check(value) && Py_TYPE(value)->tp_iter == PyTuple_Type.tp_iter; /* also a named tuple */
+    PyObject *items = is_tuple || PyList_CheckExact(value) ? Py_NewRef(value) : PySequence_Tuple(value);
     if (items == NULL) return -1;
     PyTypeObject *cls = NULL; /* the items usually have one class, whose rule is then looked up only once */
     PyObject *rule = NULL;

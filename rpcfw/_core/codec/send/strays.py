@@ -31,6 +31,7 @@ from rpcfw._core.codec.send.exact import (
     ITEMS,
     KEYS,
     OTHER_CLASSES,
+    POSITIONS,
     SLOTS,
     AnyScalarRules,
     Builder,
@@ -212,8 +213,12 @@ class _Strays(Walker, Policy, msgspec.Struct, frozen=True):
             return builder.of(field.node, self) if _is_searched(node, field) else None
 
         slots = [inspect.getattr_static(node.cls, field.attribute, None) for field in node.fields]
-        if all(type(slot) is types.MemberDescriptorType for slot in slots):
-            # The rule is added before its details, because a union among the fields may copy it.
+        # Each rule is added before its details, because a union among the fields may copy it.
+        if node.class_kind == "named tuple":
+            positions: list[Expected] = []
+            rules[node.cls] = (POSITIONS, positions)
+            positions += map(of, node.fields)
+        elif all(type(slot) is types.MemberDescriptorType for slot in slots):
             details: list[tuple[object, Expected]] = []
             rules[node.cls] = (SLOTS, details)
             details += zip(slots, map(of, node.fields), strict=True)
