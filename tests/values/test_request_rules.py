@@ -389,3 +389,6 @@ async def test_a_length_applies_to_the_text_in_a_union_column():
     assert (await received(Coded, {"id": 1, "code": "ab"}, "tcp")).code == "ab"
     with pytest.raises(rpcfw.RpcError, match="at least 2"):
         await received(Coded, {"id": 1, "code": "a"}, "tcp")
+    assert (await received(Coded, {"id": 1, "code": 7}, "tcp")).code == 7
+    with pytest.raises(rpcfw.RpcError, match="at least 2"):  # the text does not become a number instead
+        await received(Coded, {"id": 1, "code": "7"}, "tcp")

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import decimal
 from collections.abc import Sized
-from typing import Any
+from typing import Annotated, Any
 
 from rpcfw._core.codec.common.functions import Convert
 from rpcfw._core.hints.shape import REQUIRED
@@ -101,17 +101,33 @@ def _with_usable_constraints(node: Node) -> object:
     """Return a column's type without the constraints that only describe its SQL type, such as the length of a UUID."""
     if not node.outer_notes or node.wrapped is None:
         return node.declared
-    return node.wrapped.annotated([note for note in node.outer_notes if _can_apply(note, node)]).declared
+    notes = [usable for note in node.outer_notes for usable in _usable_forms(note, node)]
+    return node.wrapped.annotated(notes).declared
 
 
-def _can_apply(note: object, node: Node) -> bool:
-    """Return whether pydantic can apply a constraint to a type. It would raise TypeError for each value otherwise."""
+def _usable_forms(note: object, node: Node) -> list[object]:
+    """Return the metadata that replaces a note. pydantic raises TypeError for a value that a constraint does not fit."""
     classes = [constrained_class(member) or member.cls for member in node.members]
     if any(getattr(note, name, None) is not None for name in ("min_length", "max_length")):
-        return any(cls is object or issubclass(cls, Sized) for cls in classes)
+        are_sized = [cls is object or issubclass(cls, Sized) for cls in classes]
+        if all(are_sized):
+            return [note]
+        return [_for_sized_values(note)] if any(are_sized) else []
     if any(getattr(note, name, None) is not None for name in ("max_digits", "decimal_places")):
-        return all(cls is decimal.Decimal for cls in classes)
-    return True
+        return [note] if all(cls is decimal.Decimal for cls in classes) else []
+    return [note]
+
+
+def _for_sized_values(length: object) -> object:
+    """Return a validator that applies a length to the text in a union such as `str | int`, and not to the number."""
+    from pydantic import AfterValidator, TypeAdapter
+
+    adapter: TypeAdapter[Any] = TypeAdapter(Annotated[Any, length])
+
+    def check(value: object) -> object:
+        return adapter.validate_python(value) if isinstance(value, Sized) else value
+
+    return AfterValidator(check)
 
 
 def _unconstrained(node: Node) -> object:
