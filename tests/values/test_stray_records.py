@@ -320,3 +320,12 @@ def test_each_item_of_a_named_tuple_is_searched(row):
     rows = [Byline(2026, "ann")] * 20
     assert msgspec.msgpack.decode(plan_of(list[row]).encode(rows)) == [[2026, "ann"]] * 20
     assert_rejected_natively(list[row], [*rows, Byline(2027, AccountDataclass())])
+
+
+def test_a_named_tuple_can_override_indexing():
+    class ByName(Byline):
+        def __getitem__(self, name):
+            return getattr(self, name)
+
+    rows = [ByName(2026, "ann")] * 20
+    assert msgspec.msgpack.decode(plan_of(list[ByName]).encode(rows)) == [[2026, "ann"]] * 20

@@ -122,6 +122,10 @@ def _are_flat_and_exact(expected: Expected, values: list[Any]) -> bool:
     kind, details = rule
     try:
         if kind == POSITIONS:
+            if (
+                cls is not list and cls.__getitem__ is not tuple.__getitem__
+            ):  # a named tuple may index by name
+                return False
             columns = (map(operator.itemgetter(place), values) for place in range(len(details)))
             return set(map(len, values)) == {len(details)} and all(map(_pass_by_class, details, columns))
         rows = map(cls.values, values) if kind == VALUES else values
