@@ -19,6 +19,8 @@ from rpcfw._core.tree.traits import has_input_validator_note
 
 _COMMIT_CHECKS = "_rpcfw_commit_checks"
 """The attribute of a session's transaction that holds its checks, which therefore end with the transaction."""
+_SAW_COMMIT = "_rpcfw_saw_commit"
+"""The attribute of a savepoint that was the innermost one at a `before_commit` event."""
 _MAX_FLUSHES = 100
 """A listener of a flush can make further changes, so SQLAlchemy's commit flushes up to this many times."""
 
@@ -123,12 +125,17 @@ def check_during_commit(rows: list[Any], check: Callable[[], None]) -> None:
 
 
 def _run_checks(session: Any) -> None:
-    if session.in_nested_transaction():  # the event is also sent when a savepoint is released
+    # The event is also sent when a savepoint is released, which is too early for the checks. A commit with an open
+    # savepoint sends it twice, because it releases that savepoint too.
+    savepoint = session.get_nested_transaction()
+    if savepoint is not None and not hasattr(savepoint, _SAW_COMMIT):
+        setattr(savepoint, _SAW_COMMIT, True)
         return
     for check in getattr(session.get_transaction(), _COMMIT_CHECKS, ()):
         check(session)
 
 
 def are_unreadable(rows: list[Any]) -> bool:
-    """Return whether a commit has expired some rows, and their session can no longer load them."""
-    return any(state.expired and state.detached for state in _states_of(rows))
+    """Return whether a commit has expired some rows, and their session is closed or needs an `await` to load them."""
+    expired = (state for state in _states_of(rows) if state.expired)
+    return any(state.detached or state.async_session is not None for state in expired)

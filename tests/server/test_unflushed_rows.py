@@ -202,3 +202,32 @@ async def test_the_reply_has_the_final_values(engine, name, change, expires, mid
     reply = await outcome(adding(name, provide), "tcp", [middleware()] if middleware else [])
     assert reply == {"id": 1, "name": "final"}
     assert saved(engine) == ["final"]
+
+
+@pytest.mark.parametrize("savepoints", [1, 2])
+async def test_a_commit_with_an_open_savepoint_checks_the_row(engine, savepoints, caplog):
+    # Without BEGIN, SQLite commits when the first savepoint is released.
+    sqlalchemy.event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+
+    def provide():
+        with orm.Session(engine) as session, session.begin():
+            for _ in range(savepoints):
+                session.begin_nested()
+            yield session
+
+    assert await outcome(adding(None, provide), "tcp", []) == "INTERNAL"
+    assert "returned an invalid value" in caplog.text
+    assert saved(engine) == []
+    assert await outcome(adding("ada", provide), "tcp", []) == {"id": 1, "name": "ada"}
+
+
+async def test_an_expired_row_is_returned_from_an_async_session_that_stays_open(engine):
+    async def provide():
+        yield session
+        await session.commit()
+
+    async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+    async with AsyncSession(async_engine) as session:
+        reply = await outcome(adding("ada", provide), "tcp", [])
+    await async_engine.dispose()
+    assert reply == {"id": 1, "name": "ada"}
