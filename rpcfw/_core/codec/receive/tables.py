@@ -106,7 +106,7 @@ def _with_usable_constraints(node: Node) -> object:
 
 
 def _usable_forms(note: object, node: Node) -> list[object]:
-    """Return the metadata that replaces a note. pydantic raises TypeError for a value that a constraint does not fit."""
+    """Return what replaces a note, because pydantic raises TypeError for a value that a constraint does not fit."""
     classes = [constrained_class(member) or member.cls for member in node.members]
     if any(getattr(note, name, None) is not None for name in ("min_length", "max_length")):
         are_sized = [cls is object or issubclass(cls, Sized) for cls in classes]
