@@ -19,8 +19,8 @@ from rpcfw._core.tree.traits import has_input_validator_note
 
 _COMMIT_CHECKS = "_rpcfw_commit_checks"
 """The attribute of a session's transaction that holds its checks, which therefore end with the transaction."""
-_SAW_COMMIT = "_rpcfw_saw_commit"
-"""The attribute of a savepoint that was the innermost one at a `before_commit` event."""
+_ENDING = "_rpcfw_ending"
+"""The attribute that marks a savepoint once it, or a block around it, may be committing."""
 _MAX_FLUSHES = 100
 """A listener of a flush can make further changes, so SQLAlchemy's commit flushes up to this many times."""
 
@@ -125,17 +125,33 @@ def check_during_commit(rows: list[Any], check: Callable[[], None]) -> None:
 
 
 def _run_checks(session: Any) -> None:
-    # The event is also sent when a savepoint is released, which is too early for the checks. A commit with an open
-    # savepoint sends it twice, because it releases that savepoint too.
+    if _is_final_commit(session):
+        for check in getattr(session.get_transaction(), _COMMIT_CHECKS, ()):
+            check(session)
+
+
+def _is_final_commit(session: Any) -> bool:
+    """Return whether a `before_commit` event belongs to the real commit, and not only to the release of a savepoint.
+
+    The event does not name its transaction. If a block ends with savepoints open inside it, SQLAlchemy sends the event
+    for the block, and then for each savepoint from the innermost outward.
+    """
     savepoint = session.get_nested_transaction()
-    if savepoint is not None and not hasattr(savepoint, _SAW_COMMIT):
-        setattr(savepoint, _SAW_COMMIT, True)
-        return
-    for check in getattr(session.get_transaction(), _COMMIT_CHECKS, ()):
-        check(session)
+    if savepoint is None:
+        return True
+    if not hasattr(savepoint, _ENDING):
+        setattr(savepoint, _ENDING, True)
+        return False
+    # This is a later event, so a block around the savepoint is ending.
+    if savepoint.parent.nested:
+        setattr(savepoint.parent, _ENDING, True)
+        return False
+    return True
 
 
-def are_unreadable(rows: list[Any]) -> bool:
-    """Return whether a commit has expired some rows, and their session is closed or needs an `await` to load them."""
-    expired = (state for state in _states_of(rows) if state.expired)
-    return any(state.detached or state.async_session is not None for state in expired)
+def are_unreadable(rows: list[Any], *, can_await: bool) -> bool:
+    """Return whether a commit has expired some rows that their reader cannot load again."""
+    expired = [state for state in _states_of(rows) if state.expired]
+    if any(state.detached for state in expired):
+        return True
+    return not can_await and any(state.async_session is not None for state in expired)

@@ -157,6 +157,14 @@ def in_savepoint(session):
         session.get(Row, 1).name = "final"
 
 
+def in_savepoint_with_an_open_one(session):
+    with session.begin():
+        with session.begin_nested():
+            session.begin_nested()
+            yield
+        session.get(Row, 1).name = "final"
+
+
 def in_two_commits(session):
     yield
     session.commit()
@@ -187,6 +195,7 @@ def in_third_flush(session):
     ("name", "change", "expires"),
     [
         (None, in_savepoint, True),
+        (None, in_savepoint_with_an_open_one, True),
         ("draft", in_savepoint, True),
         ("draft", in_third_flush, True),
         ("draft", in_two_commits, False),
@@ -229,5 +238,24 @@ async def test_an_expired_row_is_returned_from_an_async_session_that_stays_open(
     async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
     async with AsyncSession(async_engine) as session:
         reply = await outcome(adding("ada", provide), "tcp", [])
+    await async_engine.dispose()
+    assert reply == {"id": 1, "name": "ada"}
+
+
+async def test_a_middleware_can_reload_the_row_from_an_async_session_that_stays_open(engine):
+    async def provide():
+        yield session
+        await session.commit()
+
+    def reloading(handler):
+        async def reload(call):
+            await session.refresh(row := await handler(call))
+            return row
+
+        return reload
+
+    async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+    async with AsyncSession(async_engine) as session:
+        reply = await outcome(adding("ada", provide), "tcp", [reloading])
     await async_engine.dispose()
     assert reply == {"id": 1, "name": "ada"}

@@ -106,7 +106,7 @@ def _with_usable_constraints(node: Node) -> object:
 
 
 def _usable_forms(note: object, node: Node) -> list[object]:
-    """Return what replaces a note, because pydantic raises TypeError for a value that a constraint does not fit."""
+    """Keep, replace or drop a note, because pydantic raises TypeError for a value that a constraint does not fit."""
     classes = [constrained_class(member) or member.cls for member in node.members]
     if any(getattr(note, name, None) is not None for name in ("min_length", "max_length")):
         are_sized = [cls is object or issubclass(cls, Sized) for cls in classes]
@@ -118,11 +118,11 @@ def _usable_forms(note: object, node: Node) -> list[object]:
     return [note]
 
 
-def _for_sized_values(length: object) -> object:
+def _for_sized_values(constraint: object) -> object:
     """Return a validator that applies a length to the text in a union such as `str | int`, and not to the number."""
     from pydantic import AfterValidator, TypeAdapter
 
-    adapter: TypeAdapter[Any] = TypeAdapter(Annotated[Any, length])
+    adapter: TypeAdapter[Any] = TypeAdapter(Annotated[Any, constraint])
 
     def check(value: object) -> object:
         return adapter.validate_python(value) if isinstance(value, Sized) else value

@@ -122,9 +122,8 @@ def _are_flat_and_exact(expected: Expected, values: list[Any]) -> bool:
     kind, details = rule
     try:
         if kind == POSITIONS:
-            if (
-                cls is not list and cls.__getitem__ is not tuple.__getitem__
-            ):  # a named tuple may index by name
+            # A named tuple may index by name.
+            if cls is not list and cls.__getitem__ is not tuple.__getitem__:
                 return False
             columns = (map(operator.itemgetter(place), values) for place in range(len(details)))
             return set(map(len, values)) == {len(details)} and all(map(_pass_by_class, details, columns))
