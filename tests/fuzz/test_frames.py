@@ -16,9 +16,9 @@ import rpcfw
 import rpcfw._protocols.native.server.requests as serving
 from rpcfw._core.budget import Budget
 from rpcfw._core.metadata import pack_metadata
+from rpcfw._protocols.dispatcher.dispatcher import Dispatcher
 from rpcfw._protocols.native.datagram import DatagramServer
 from rpcfw._protocols.native.frame_writer import FrameWriter
-from rpcfw._protocols.native.server.connection import ServerConnection
 from rpcfw._protocols.native.server.exchange import ServerExchange
 from rpcfw._protocols.native.wire.frames import (
     END_METADATA,
@@ -126,7 +126,7 @@ def _reply_fails(patch: pytest.MonkeyPatch) -> None:
 
 
 def _handlers_are_not_cancelled(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ServerConnection, "_cancel", lambda *arguments: None)
+    patch.setattr(Dispatcher, "cancel", lambda *arguments, **options: None)
 
 
 def _memory_is_kept(patch: pytest.MonkeyPatch) -> None:

@@ -85,7 +85,7 @@ class FakeFleet:
 
     client_id = "walk"
     pool_size = 1
-    wait_for_ready = distrusts_empty_list = False
+    wait_for_ready = distrusts_empty_list = is_debugging = False
     pool: Pool
 
     def __init__(self, rng: random.Random) -> None:

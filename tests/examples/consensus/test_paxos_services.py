@@ -336,6 +336,8 @@ async def test_values_survive_the_killing_of_all_processes(tmp_path):
             proposer = client.stub(ProposerService)
             assert await proposer.propose("tea") == 1
             await kill(processes["n1"])
+            # A round trip lets n3 notice the closed connection. A value that it still forwards has an unknown outcome.
+            await client.stub(LearnerService).chosen()
             assert await proposer.propose("coffee") == 2
         for name in ("n2", "n3"):
             await kill(processes[name])
