@@ -12,8 +12,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-if sys.version_info < (3, 11):  # noqa: UP036 - this script is the first to run on the user's Python
-    sys.exit("rpcfw requires Python 3.11 or later. Select one with: make PYTHON=python3.12 ...")
+if sys.version_info < (3, 15):  # noqa: UP036 - this script is the first to run on the user's Python
+    sys.exit("rpcfw requires Python 3.15 or later. Select one with: make PYTHON=python3.15 ...")
 
 import importlib.util
 import tomllib
@@ -80,7 +80,9 @@ def main(extra: str, name: str = ".venv") -> None:
                 sys.exit(f"Could not install {target}")
             # Some of the other frameworks do not build everywhere. The benchmark runs without them.
             for package in extras[extra]:
-                if not install(python, package):
+                # rpcfw itself comes from this checkout, never from an index.
+                source = package.replace("rpcfw[", "--editable=.[")
+                if not install(python, source):
                     print(f"Continuing without {package}", flush=True)
         for each in included(extra, extras):
             (folder / f".installed-{each}").write_bytes(project)

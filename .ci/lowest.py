@@ -18,9 +18,7 @@ import tomllib  # isort: skip  # after `environment`, which rejects a Python tha
 
 FOLDER = ROOT / ".venv-lowest"
 EXCEPTIONS = {
-    "opentelemetry-api": "the FastAPI of examples/shop requires a newer version",
     "pydantic-core": "pydantic selects its version",
-    "typing-extensions": "the anyio that pytest accepts requires a newer version",
 }
 """The dependencies that are not pinned, each with the reason."""
 

@@ -208,8 +208,6 @@ class DjangoBolt(JsonProgram):
     setting = "runbolt with one process, msgspec Structs, no logging, compression, middleware or response validation"
 
     async def start(self) -> tuple[int, int]:
-        if sys.version_info < (3, 12):
-            raise SystemExit("requires Python 3.12 or later; run `make bench PYTHON=python3.13`")
         return await super().start()
 
 

@@ -12,7 +12,7 @@ WINDOWS = sys.platform == "win32"
 LINUX = sys.platform == "linux" and os.path.isdir("/proc/self")
 """Whether the features of Linux are available, including /proc."""
 TICK_S = time.get_clock_info("monotonic").resolution
-"""The event loop runs a timer up to this much too early: 16 ms on Windows before Python 3.13."""
+"""The event loop runs a timer up to this much too early."""
 LOOPS = {"asyncio": asyncio.new_event_loop}
 """The event loop factories of this platform."""
 

@@ -48,7 +48,7 @@ def pause(pid: int) -> int | None:
         if status(pid)[0] in "TZ":
             return None
         process = os.pidfd_open(pid)
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return None
     send(process, signal.SIGSTOP)
     return process
@@ -60,7 +60,7 @@ def is_paused_again(process: int) -> bool:
         pid = re.findall(r"Pid:\s+(\S+)", Path(f"/proc/self/fdinfo/{process}").read_text())[0]
         pending = re.findall(r"ShdPnd:\s+(\w+)", Path(f"/proc/{pid}/status").read_text())[0]
         return status(pid)[0] == "T" and bool(int(pending, 16) >> (signal.SIGSTOP - 1) & 1)
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return False
 
 

@@ -8,7 +8,6 @@ import asyncio
 import dataclasses
 import functools
 import gc
-import inspect
 import re
 import typing
 from pathlib import Path
@@ -23,7 +22,6 @@ from rpcfw._core.codec.common.functions import on_first_use
 from rpcfw._core.hints import is_protocol
 from rpcfw._core.snapshot import is_mapped
 from rpcfw._core.tree import node_of
-from rpcfw._protocols.calls.stub import as_coroutine_function
 from rpcfw._protocols.protobuf.forms import _is_simple_dataclass
 
 ROOT = Path(__file__).parents[1]
@@ -96,12 +94,6 @@ def test_classes_reveal_whether_instances_have_a_dict_and_weak_references():
     assert plain.__dictoffset__
     assert plain.__weakrefoffset__
     assert (slotted.__dictoffset__, slotted.__weakrefoffset__) == (0, 0)
-
-
-def test_a_marked_function_looks_like_a_coroutine_function_and_still_runs_at_once():
-    function = as_coroutine_function(lambda: 7)
-    assert inspect.iscoroutinefunction(function)
-    assert function() == 7
 
 
 def test_a_forward_reference_has_its_text():

@@ -132,7 +132,7 @@ class _Writer:
             if type(item)(**given) != item:
                 return None
             head = origin_of(type(item), self.homes)
-        except (CodegenError, TypeError, ValueError):
+        except CodegenError, TypeError, ValueError:
             return None
         values = {name: literal(value, self.names, self.homes) for name, value in given.items()}
         if None in values.values():

@@ -58,7 +58,7 @@ def is_of(value: object, node: Node) -> bool:
         case Choice():
             return isinstance(value, node.cls)
         case Positions() if type(value) is tuple:
-            return len(value) == len(node.children) and all(map(is_of, value, node.children))
+            return len(value) == len(node.children) and all(map(is_of, value, node.children, strict=False))
         case Items() if type(value) is tuple:
             return all(is_of(item, node.item) for item in value)
         case Scalar():

@@ -108,7 +108,7 @@ def _imports_of(module: ModuleType) -> dict[str, Origin]:
     """Return the names that a module imports at its top level, with their origins."""
     try:
         tree = ast.parse(inspect.getsource(module))
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return {}
     package = module.__package__ or ""
     found: dict[str, Origin] = {}

@@ -44,5 +44,5 @@ def read_source(path: Path) -> str:
     try:
         with tokenize.open(path) as file:
             return file.read()
-    except (SyntaxError, UnicodeDecodeError):
+    except SyntaxError, UnicodeDecodeError:
         return path.read_text(encoding="latin-1")

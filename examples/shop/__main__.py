@@ -70,7 +70,7 @@ def main() -> int:
     except ProgramEnded as error:
         print(error, file=sys.stderr)
         return 1
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         print("interrupted; all processes have been stopped", file=sys.stderr)
         return 130
 

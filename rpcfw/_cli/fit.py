@@ -99,7 +99,7 @@ def _scalar_fit(value: object, schema: Schema) -> ValueFit:
 def _is_text_of(cls: type, text: str) -> bool:
     try:
         msgspec.convert(text, cls)
-    except (msgspec.ValidationError, UnicodeEncodeError):
+    except msgspec.ValidationError, UnicodeEncodeError:
         return False
     return True
 

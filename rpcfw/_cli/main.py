@@ -18,7 +18,7 @@ import rpcfw
 from rpcfw._cli.help_page import EXIT_CODES, EXIT_CODES_SHORT, Command, Group
 from rpcfw._core.speedups import FORM
 
-_MIN_TYPER = "0.20"
+_MIN_TYPER = "0.37"
 _ABOUT = "Run, call, inspect and benchmark typed Python RPC services."
 _COMMANDS = {
     "run": "servers:run",

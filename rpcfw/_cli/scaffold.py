@@ -205,7 +205,7 @@ _PROJECT = """\
 [project]
 name = "$name"
 version = "0.1.0"
-requires-python = ">=3.11"
+requires-python = ">=3.15"
 dependencies = ["rpcfw"]
 
 [project.optional-dependencies]

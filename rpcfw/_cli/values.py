@@ -153,7 +153,7 @@ class ValueReader:
                 return [self.shown(item, items) for item in value]
             # A tuple or a class has one type per position. Without the padding, `map` would drop surplus items.
             types = items + [_ANY] * len(value)
-            return [*map(self.shown, value, types)]
+            return [*map(self.shown, value, types, strict=False)]
         return value
 
     def _tuple(self, values: list[Any], types: Sequence[Schema], path: str) -> list[Any]:

@@ -86,7 +86,7 @@ class PinCheck:
             async with asyncio.timeout(_TIMEOUT_S):
                 peer, instance = await self._identify(pinned)
                 own_peer, own_instance = await self._identify(own)
-        except (RpcError, OSError):  # an address does not answer
+        except RpcError, OSError:  # an address does not answer
             return False
         # The workers of one server have different instance IDs, but share a socket address.
         return instance != own_instance and peer != own_peer

@@ -31,9 +31,8 @@ class ThreadCall(Generic[T]):
         coroutine: The coroutine to run.
         loop: The event loop of the other thread.
         on_end: The event loop calls it with the task, once `result` no longer blocks.
-        is_eager: Whether the coroutine may start as soon as its task is created, which saves a loop iteration on
-            Python 3.12 and later. Pass False if it must not overtake tasks or cancellations that were scheduled
-            earlier.
+        is_eager: Whether the coroutine may start as soon as its task is created, which saves a loop iteration.
+            Pass False if it must not overtake tasks or cancellations that were scheduled earlier.
     """
 
     _task: asyncio.Task[None] | None = None  # only set while it runs

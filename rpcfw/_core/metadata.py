@@ -158,7 +158,7 @@ def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
             size = len(text)
             if size < 16 and data[0] == _FIXMAP + size:
                 return text
-        except (msgspec.DecodeError, ValueError):
+        except msgspec.DecodeError, ValueError:
             pass
     try:
         # The data is untrusted, so limit the number of entries. Valid metadata has no arrays or extension types.

@@ -233,7 +233,7 @@ def _excludes_fields(values: list[object]) -> bool:
                 if has_excluded_fields(node):
                     return True
                 names = [field.attribute for field in node.fields]
-            except (TypeError, UnresolvedAnnotation):
+            except TypeError, UnresolvedAnnotation:
                 # An undeclared class may have types that rpcfw cannot read. All of its fields are then sent.
                 names = [
                     *getattr(value, "__dataclass_fields__", ()),

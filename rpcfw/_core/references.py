@@ -6,7 +6,7 @@ import functools
 import sys
 from contextvars import ContextVar
 from types import TracebackType
-from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol, Self, TypeAlias, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol, Self, TypeGuard, TypeVar
 
 import rpcfw._core.hints  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.hints.scope import LazySubscript
@@ -88,7 +88,7 @@ class ReferenceType(type):
         try:
             module: Any = sys.modules[cls.module]
             found: type = functools.reduce(getattr, cls.target.split("."), module)
-        except (AttributeError, KeyError):
+        except AttributeError, KeyError:
             raise InterfaceError(f"{cls!r}: the module {cls.module} does not define {cls.target}") from None
         return found
 
@@ -133,7 +133,7 @@ def _reference_type(target: Any, module: str) -> ReferenceType:
 
 
 if TYPE_CHECKING:
-    Ref: TypeAlias = Annotated[T, "passed by reference"]
+    Ref = Annotated[T, "passed by reference"]
     """Passes an object by reference. The sender passes any implementation, and the receiver gets a proxy for it.
 
     Type checkers treat ``Ref[File]`` as ``File``. If the interface is defined later in the module, or is the class that

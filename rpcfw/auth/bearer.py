@@ -243,7 +243,7 @@ def _lifetime_s(token: Token, now: float) -> float:
     """Return the lifetime of a new token in seconds. Raises ValueError if `expires_in_s` is invalid."""
     try:
         lifetime_s = float(token.expires_in_s)  # some issuers send `expires_in` as a string
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         lifetime_s = math.nan
     if not lifetime_s > 0:
         raise ValueError("Token.expires_in_s must be a positive number of seconds")

@@ -68,7 +68,7 @@ def unverified_claims(token: str) -> Mapping[str, Any]:
     try:
         _, payload, _ = token.split(".")
         claims = json.loads(base64.urlsafe_b64decode(payload + "=" * (-len(payload) % 4)))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return claims if isinstance(claims, dict) else {}
 

@@ -223,8 +223,7 @@ def _load_key(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[
             continue
         # If this is a private key, keep only its public part.
         key = key.public_key() if hasattr(key, "public_key") else key
-        # PyJWT 2.16 added `Key`, and deprecated keys that are not bound to an algorithm.
-        by_algorithm[algorithm] = jwt.Key.load(key, algorithm) if hasattr(jwt, "Key") else key
+        by_algorithm[algorithm] = jwt.Key.load(key, algorithm)
     if not by_algorithm:
         return None, length_error
     issuer = None

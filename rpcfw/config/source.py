@@ -159,7 +159,7 @@ def dump_document(document: dict[str, Any], name: str, format: str, previous: by
         data = (text.replace("\n", "\r\n") if b"\r\n" in previous else text).encode()
     except TextError as error:
         raise ConfigError(name, "", str(error)) from None
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError(name, "", f"a value cannot be written as {format.upper()}") from None
     if parse_document(data, name, format) != document:
         raise ConfigError(name, "", f"the change cannot be written as {format.upper()}; edit it by hand")

@@ -151,7 +151,9 @@ class Failback:
         return False
 
     def _queue(self, handler: Handler, call: Call, timeout_s: float) -> None:
-        arguments = tuple(map(_copy, call.arguments, (each.type for each in call.method.parameters)))
+        arguments = tuple(
+            map(_copy, call.arguments, (each.type for each in call.method.parameters), strict=False)
+        )
         # Keep only the fields of a plain `Call`. This drops the traffic rules that a subclass carries.
         fields = msgspec.structs.astuple(call)[: len(Call.__struct_fields__)]
         call = msgspec.structs.replace(Call(*fields), arguments=arguments, route=None, reply_metadata=None)

@@ -75,7 +75,7 @@ def _copy_if_mutable(result: Any) -> Any:
     try:
         hash(result)
     # A writable memoryview raises ValueError.
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return snapshot(result)
     return result
 

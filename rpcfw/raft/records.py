@@ -10,7 +10,6 @@ import re
 import struct
 import zlib
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from rpcfw.raft.core import Configuration, Entry, HardState, Snapshot
 
@@ -47,7 +46,7 @@ class Restored:
     snapshot: Snapshot
 
 
-Record: TypeAlias = HardState | Entry | Snapshot | Restored
+Record = HardState | Entry | Snapshot | Restored
 """A journal record. `Snapshot` marks a snapshot taken locally; unlike `Restored`, it does not reset the log."""
 
 

@@ -130,7 +130,7 @@ class Sessions:
         try:
             result = self._machine.apply(command)
         # These depend on the member and not on the command, so they must not be stored as its outcome.
-        except (MemoryError, UnknownCommand):
+        except MemoryError, UnknownCommand:
             raise
         except self._stored_error_types as error:
             failure = error

@@ -37,7 +37,6 @@ _TRACEPARENT = re.compile(
 )
 """The W3C Trace Context `traceparent` format. Only versions after 00 may have additional fields."""
 _MESSAGE = "%s %s%s %s"
-_SERVER = Side.SERVER  # looking up an enum member is slow on Python 3.11
 
 
 class AccessLog(Observer):
@@ -124,7 +123,7 @@ class AccessLog(Observer):
 
     def begin(self, seen: ObservedCall) -> Any:
         """Assign an ID to a call that is starting, and return the ID."""
-        if seen.side is _SERVER:
+        if seen.side is Side.SERVER:
             _access_log.set(self)
         return self.call_id(seen.call)
 
@@ -244,9 +243,8 @@ class _Sampled(Observer):
         self._log.log(seen, token)
 
 
-# The attributes of a record that are not extra fields. Formatters add `message` and `asctime`, and
-# Python 3.12 adds `taskName`.
-_STANDARD_FIELDS = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+# The attributes of a record that are not extra fields. Formatters add `message` and `asctime`.
+_STANDARD_FIELDS = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 
 
 class JsonFormatter(logging.Formatter):
@@ -304,8 +302,7 @@ def _trace_of(metadata: bytes) -> Mapping[str, str]:
         if span.is_valid:
             return {"trace_id": f"{span.trace_id:032x}", "span_id": f"{span.span_id:016x}"}
     try:
-        # Search the bytes first, to avoid decoding metadata without a trace. On Python 3.11, `find` is
-        # faster than `in`.
+        # Search the bytes first, to avoid decoding metadata without a trace. `find` is faster than `in`.
         value = unpack_metadata(metadata).get("traceparent") if metadata.find(b"traceparent") >= 0 else None
     except RpcError:  # malformed metadata
         return {}

@@ -293,9 +293,9 @@ async def _read_worker(path: Path) -> list[Report | None]:
             reader, writer = await asyncio.open_unix_connection(path)
             with contextlib.closing(writer):
                 return [msgspec.msgpack.decode(await reader.read(), type=Report)]
-    except (ConnectionRefusedError, FileNotFoundError):  # the worker has exited
+    except ConnectionRefusedError, FileNotFoundError:  # the worker has exited
         return []
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return [None]
 
 

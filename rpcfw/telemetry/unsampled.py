@@ -24,8 +24,8 @@ from rpcfw._core.metadata import pack_metadata
 # The fields are the version, a nonzero trace ID, a nonzero span ID and the flags (1: sampled, 2: random trace ID).
 UNSAMPLED_PARENT = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-0[02]")
 """The usual `traceparent` of an unsampled span."""
-INHERITED_FLAGS: int = getattr(TraceFlags, "RANDOM_TRACE_ID", 0)
-"""The flags that an unsampled span takes from its parent. Older releases of OpenTelemetry have none."""
+INHERITED_FLAGS: int = TraceFlags.RANDOM_TRACE_ID
+"""The flags that an unsampled span takes from its parent."""
 
 _TRACEPARENT_CHARS = 55
 _ENTRY_HEAD = pack_metadata({"traceparent": "0" * _TRACEPARENT_CHARS})[:-_TRACEPARENT_CHARS]

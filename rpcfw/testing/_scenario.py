@@ -100,7 +100,7 @@ def find(target: str) -> Scenario:
     try:
         # Check that the function accepts one positional argument. None is a placeholder for the simulation.
         signature_of(scenario).bind(None)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ScenarioError(
             f"{target} is not a scenario; define it as `async def {name}(simulation: Simulation) -> None`"
         ) from None

@@ -238,7 +238,7 @@ class _Worker:
         """
         try:
             message: dict[str, Any] = json.loads(self.connection.recv_bytes())
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             return self._died()
         if "refused" in message:
             raise ScenarioError(message["refused"])

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
@@ -19,7 +20,6 @@ from rpcfw._core.call import Call, Handler, outside_call
 from rpcfw._core.checks.arguments import check_function, check_instance, check_number, check_object
 from rpcfw._core.interface import MethodSpec, spec_of, specs_of
 from rpcfw._core.runtime.backoff import Backoff
-from rpcfw._protocols.calls.stub import as_coroutine_function
 from rpcfw._server.lifespan import entered, sources_of
 from rpcfw._server.served_methods import services_of
 from rpcfw._server.server import Limits, Server, configured, serve
@@ -290,7 +290,7 @@ class Transactions:
             async with time_limit():
                 await connection.fetch("SELECT 1", {})
 
-    @as_coroutine_function
+    @inspect.markcoroutinefunction
     def send(
         self, session: Any, topic: Topic[T], message: T, *, key: str | None = None
     ) -> Coroutine[Any, Any, str]:
@@ -333,7 +333,7 @@ class Transactions:
         check_function(sink, "sink", "a message", "a method of transactions.stub(...)")
         self._routes.setdefault(topic.name, []).append(Route(topic, sink))
 
-    @as_coroutine_function
+    @inspect.markcoroutinefunction
     def is_new(
         self, session: Any, message_id: str | bytes, *, consumer: str = ""
     ) -> Coroutine[Any, Any, bool]:

@@ -309,7 +309,7 @@ def _reporting_outage(id: str) -> Iterator[None]:
     """Report a database error as UNAVAILABLE. `Aborted` would be wrong, because the ID may have committed earlier."""
     try:
         yield
-    except (Aborted, AlreadyStarted, ValueError):  # ValueError means that the ID or its record is unusable
+    except Aborted, AlreadyStarted, ValueError:  # ValueError means that the ID or its record is unusable
         raise
     except Exception as error:
         counting_repeats(_logger, None, error).error("%r cannot be started: %s", id, describe(error))

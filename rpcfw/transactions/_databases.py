@@ -26,7 +26,7 @@ def check_rolls_back(connection: Connection, prefix: str | None) -> None:
     if connection.dialect.name == "sqlite":
         driver = pooled.driver_connection
         assert driver is not None
-        # SQLAlchemy does not see the `autocommit` of Python 3.12, so test each connection once. The driver only begins
+        # SQLAlchemy misses the `autocommit` of sqlite3, so test each connection once. The driver only begins
         # a transaction before a write, so run one that has no effect.
         if rolls_back and not (driver.in_transaction or pooled.info.get("rpcfw_begins")):
             connection.execute(text(f"DELETE FROM {prefix or ''}rpcfw_outbox_keys WHERE 0"))

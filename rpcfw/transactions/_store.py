@@ -153,7 +153,7 @@ class ExtendedStore(Store, Protocol):
 
 def is_extended(store: Store) -> TypeGuard[ExtendedStore]:
     """Return whether a store is a `SqlAlchemyStore`, or delegates to one."""
-    # Since Python 3.12, `isinstance` with a protocol misses a wrapper that delegates with `__getattr__`.
+    # `isinstance` with a protocol misses a wrapper that delegates with `__getattr__`.
     return hasattr(store, ExtendedStore._join_tenant.__name__)
 
 

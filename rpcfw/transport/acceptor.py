@@ -106,7 +106,7 @@ class Acceptor:
         for _ in range(_PER_TURN):
             try:
                 link, _ = self._listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 advice = (
@@ -179,6 +179,6 @@ class SocketListener:
 
     async def wait_closed(self) -> None:
         """Wait until the listener is closed and its address is released."""
-        # Not Server.wait_closed(), which from Python 3.12 on also waits for all links.
+        # Not Server.wait_closed(), which also waits for all links.
         await self._closed.wait()
         await asyncio.sleep(0)  # uvloop frees the descriptor in its next iteration

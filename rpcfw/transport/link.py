@@ -42,14 +42,14 @@ class Link(Protocol):
     def write(self, data: bytes | bytearray | memoryview, /) -> None:
         """Queue data for sending without blocking. Does nothing after `close`.
 
-        Do not modify the buffer afterwards. uvloop, and asyncio on Python 3.12 and later, keep a view of it until it is
+        Do not modify the buffer afterwards. uvloop and asyncio keep a view of it until it is
         sent.
         """
 
     def writelines(self, parts: Iterable[bytes | bytearray | memoryview], /) -> None:
         """Queue several buffers for sending.
 
-        uvloop, and asyncio on Python 3.12 and later, send the buffers without concatenating them. Call this method
+        uvloop and asyncio send the buffers without concatenating them. Call this method
         through `rpcfw.transport.vectored_write`, which works around bugs in asyncio.
         """
 

@@ -199,6 +199,6 @@ def _kernel_bytes(sock: Any) -> int:
             size = int.from_bytes(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
         elif sys.platform == "darwin":
             size = sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
-    except (OSError, ValueError, AttributeError):  # the socket is closed, or is not a real one
+    except OSError, ValueError, AttributeError:  # the socket is closed, or is not a real one
         return 0
     return size

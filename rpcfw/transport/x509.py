@@ -26,7 +26,7 @@ def invalid_now(certificate: Path) -> str | None:
         start_tag, start, validity = _element(validity)
         end_tag, end, _ = _element(validity)
         begins, ends = _time(start_tag, start), _time(end_tag, end)
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return None
     if now >= ends:
         return f"the certificate {certificate} expired on {ends:%Y-%m-%d %H:%M} UTC"
@@ -42,7 +42,7 @@ def is_own_root(certificate: Path) -> bool:
     """
     try:
         issuer, _, subject = _names_and_validity(certificate)
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return False
     return issuer == subject
 

@@ -230,7 +230,7 @@ def test_a_taken_port_of_probes_is_reported(start: Start) -> None:
 
 @pytest.mark.parametrize("listen", ["127.0.0.1:{taken}", "8080"])
 def test_probes_that_cannot_listen_leave_no_thread(listen, monkeypatch):
-    """Such a thread could start another while the interpreter exits, which crashes Python 3.11.2."""
+    """Such a thread could start another while the interpreter exits."""
     run, join, joining = asyncio.run, threading.Thread.join, threading.Event()
 
     def slow_run(main):

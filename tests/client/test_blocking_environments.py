@@ -125,7 +125,7 @@ def test_a_client_works_without_uvloop(port, monkeypatch):
 def test_a_custom_policy_creates_the_loop(port):
     program = """
         import warnings
-        with warnings.catch_warnings(action="ignore"):  # Python 3.14 deprecates policies
+        with warnings.catch_warnings(action="ignore"):  # policies are deprecated
             class Policy(asyncio.DefaultEventLoopPolicy):
                 def new_event_loop(self):
                     self.created = super().new_event_loop()
@@ -276,8 +276,7 @@ def test_a_thread_can_make_the_first_call_after_the_main_thread_has_ended(port):
         def call_late():
             threading.main_thread().join()
             call()
-        if not (3, 12) <= sys.version_info < (3, 12, 3):  # these versions cannot start the client's thread
-            threading.Thread(target=call_late).start()
+        threading.Thread(target=call_late).start()
     """
     run(port, program, host="127.0.0.1")
 

@@ -22,7 +22,6 @@ from pydantic.fields import FieldInfo
 from pydantic_core import core_schema
 
 import rpcfw
-from rpcfw._core.hints.pydantic_versions import is_pydantic_before
 from rpcfw._core.interface import service_schema
 from rpcfw._core.interface.contract import contract_schema
 from rpcfw._core.interface.implementation.combined import implemented_class_spec
@@ -171,12 +170,9 @@ TIGHTENED = [
     (dt.datetime, p.PastDatetime, dt.datetime(3000, 1, 1, tzinfo=dt.UTC)),
     (dict[str, int], dict[at.LowerCase[str], int], {"A": 1}),
     (sku(2), sku(1), "ab"),
+    added(str, p.StringConstraints(ascii_only=True), "é"),
+    added(dt.timedelta, at.MultipleOf(dt.timedelta(hours=1)), dt.timedelta(minutes=1)),
 ]
-if not is_pydantic_before(2, 14):  # older versions lack or ignore these constraints
-    TIGHTENED += [
-        added(str, p.StringConstraints(ascii_only=True), "é"),
-        added(dt.timedelta, at.MultipleOf(dt.timedelta(hours=1)), dt.timedelta(minutes=1)),
-    ]
 
 
 async def assert_newly_rejected(old, new, value):

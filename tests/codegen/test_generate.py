@@ -261,9 +261,7 @@ OLD_SYNTAX = [
 ]
 
 
-@pytest.mark.parametrize(
-    ("definition", "written", "imported"), OLD_SYNTAX + (NEW_SYNTAX if sys.version_info >= (3, 12) else [])
-)
+@pytest.mark.parametrize(("definition", "written", "imported"), OLD_SYNTAX + NEW_SYNTAX)
 def test_a_type_with_a_name_is_imported_by_it(
     project: Project, definition: str, written: str, imported: str
 ) -> None:

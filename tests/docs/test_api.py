@@ -61,7 +61,7 @@ def removed_names() -> str:
 def resolves(path: str) -> bool:
     try:
         pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

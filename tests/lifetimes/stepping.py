@@ -137,7 +137,7 @@ class _Selector(selectors.DefaultSelector):
 
 
 class Network(MemoryTransport):
-    """Keeps views of the unsent data of clients, as uvloop and Python 3.12 do. It can stall and lose connections."""
+    """Keeps views of the unsent data of clients, as uvloop and asyncio do. It can stall and lose connections."""
 
     def __init__(self, *, is_slow):
         """Create a network. A slow one has a gate before and after each large write."""

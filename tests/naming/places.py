@@ -99,7 +99,7 @@ async def serve_relay(target: str) -> None:
             async with asyncio.TaskGroup() as group:
                 group.create_task(pass_on(reader, there))
                 group.create_task(pass_on(back, writer))
-        except* (OSError, asyncio.CancelledError):
+        except* OSError, asyncio.CancelledError:
             pass
         finally:
             writer.transport.abort()

@@ -129,7 +129,7 @@ async def test_dropping_a_proxy_releases_it_without_the_cycle_collector(pair, ou
     try:
         try:  # noqa: SIM105  # `suppress` would keep the traceback
             await use(proxies.pop())
-        except (Locked, RpcError, TimeoutError):
+        except Locked, RpcError, TimeoutError:
             pass
         await closed_once(local)
     finally:

@@ -251,7 +251,7 @@ class Relay:
             async with asyncio.TaskGroup() as group:
                 group.create_task(_pass(reader, there))
                 group.create_task(_pass(back, writer))
-        except* (OSError, asyncio.CancelledError):
+        except* OSError, asyncio.CancelledError:
             pass
         finally:
             if there is not None:

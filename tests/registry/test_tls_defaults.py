@@ -1,4 +1,4 @@
-"""Clients verify certificates without the strict mode of Python 3.13, as tls:// does."""
+"""Clients verify certificates without Python's strict mode, as tls:// does."""
 
 import ssl
 

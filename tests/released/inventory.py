@@ -170,7 +170,7 @@ def _parameters(function: Callable[..., Any]) -> list[list[str | None]] | None:
     """Name, kind and default of each parameter; None where Python does not know them."""
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return [
         [

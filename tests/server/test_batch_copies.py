@@ -189,7 +189,7 @@ async def test_a_cycle_does_not_keep_ordinary_objects_from_being_copied():
 
 async def test_an_attribute_that_is_too_deep_to_copy_does_not_keep_the_fields_from_being_copied():
     kept = Derived(bytearray([1]))
-    kept.history = functools.reduce(lambda chain, _: Prediction(chain), range(20_000), None)
+    kept.history = functools.reduce(lambda chain, _: Prediction(chain), range(200_000), None)
     result, _ = await batch_of_two(lambda: [kept] * 2, copy=True)
     kept.scores[0] = 0
     assert result.scores[0] == 1
@@ -197,7 +197,7 @@ async def test_an_attribute_that_is_too_deep_to_copy_does_not_keep_the_fields_fr
 
 async def test_the_reason_for_a_partial_copy_is_logged(caplog):
     kept = Derived(bytearray([1]))
-    kept.history = functools.reduce(lambda chain, _: Prediction(chain), range(20_000), None)
+    kept.history = functools.reduce(lambda chain, _: Prediction(chain), range(200_000), None)
     with caplog.at_level("DEBUG", "rpcfw"):
         await batch_of_two(lambda: [kept] * 2, copy=True)
     assert "only the fields of Derived are copied: RecursionError" in caplog.text

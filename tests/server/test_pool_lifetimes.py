@@ -343,7 +343,6 @@ assert code == 0, code
     "ending", ["idle", "busy", "closed", "collected", "ASGI", "ASGI with a failing lifespan"]
 )
 def test_a_child_process_exits_after_the_exit_hooks_of_its_idle_pool(ending, folder):
-    """Before Python 3.13, a child process waits for its own children before it closes its executors."""
     command = [sys.executable, "-c", IN_A_CHILD, folder, ending]
     subprocess.run(command, cwd=Path(__file__).parents[2], timeout=60, check=True)
     assert (folder / "hook").exists() == (ending != "busy")

@@ -174,8 +174,8 @@ def test_tasks_without_a_name_are_counted_per_loop() -> None:
 
 def test_the_eager_task_factory_makes_eager_tasks_of_the_loop() -> None:
     async def main() -> list[str]:
-        factory, begun = getattr(asyncio, "eager_task_factory", None), list[str]()
-        sim_loop().set_task_factory(factory)
+        begun = list[str]()
+        sim_loop().set_task_factory(asyncio.eager_task_factory)
 
         async def begin() -> None:
             begun.append("begun")
@@ -183,7 +183,7 @@ def test_the_eager_task_factory_makes_eager_tasks_of_the_loop() -> None:
 
         task = asyncio.create_task(begin())
         assert hash(task) < 1_000, "hashes by its address"
-        assert len(begun) == (factory is not None)
+        assert begun == ["begun"]
         return [task.get_name()]
 
     assert run(main) == ["Task-2"]
@@ -346,11 +346,8 @@ def test_cleaning_up_that_never_ends_is_reported() -> None:
     gc.collect()  # make asyncio log the leftover task during this test
 
 
-@pytest.mark.parametrize("immortal", [0, 375], ids=["as on 3.11", "as on 3.12"])
-def test_garbage_collection_during_a_run_skips_older_objects(
-    immortal: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(gc, "get_freeze_count", lambda: immortal)
+def test_garbage_collection_during_a_run_skips_older_objects(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gc, "get_freeze_count", lambda: 0)
     older: list[object] = []
 
     async def is_looked_at() -> bool:

@@ -133,8 +133,7 @@ async def test_fails(simulation):
 
 
 def test_the_annotations_of_a_test_are_not_evaluated(session: Session) -> None:
-    annotation = "Simulation" if sys.version_info >= (3, 14) else "'Simulation'"
-    session(f"async def test_it(simulation: {annotation}): ...").assert_outcomes(passed=1)
+    session("async def test_it(simulation: Simulation): ...").assert_outcomes(passed=1)
 
 
 @pytest.mark.slow

@@ -281,7 +281,7 @@ class Peers:
         scope = {"type": "http", "method": "GET", "path": "/", "headers": [], "query_string": b""}
         try:
             await self.references[program](scope, None, send)
-        except (fastapi.exceptions.ResponseValidationError, ValueError):
+        except fastapi.exceptions.ResponseValidationError, ValueError:
             return  # FastAPI has no result to compare with
         reference = Trip(trip.example, "JSON", "result")
         result = with_decimal_text(json.loads(messages[1]["body"]), data)

@@ -123,5 +123,5 @@ def read_leaf(place, data):
         if kind == "float" and type(data) is int:
             return float(data)
         return PARSERS[kind](data) if kind in PARSERS and type(data) is str else data
-    except (ValueError, TypeError, AttributeError, ArithmeticError):
+    except ValueError, TypeError, AttributeError, ArithmeticError:
         return data

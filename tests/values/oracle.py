@@ -307,7 +307,7 @@ def with_decimal_text(theirs, ours):
     if isinstance(theirs, dict) and isinstance(ours, dict):
         return {key: with_decimal_text(part, ours.get(key)) for key, part in theirs.items()}
     if isinstance(theirs, list) and isinstance(ours, list) and len(theirs) == len(ours):
-        return [*map(with_decimal_text, theirs, ours)]
+        return [*map(with_decimal_text, theirs, ours, strict=False)]
     return ours if (repr(theirs), ours) == ("0", "0") else theirs
 
 

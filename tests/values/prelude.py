@@ -37,7 +37,7 @@ from pydantic import (
 from pydantic.dataclasses import dataclass as pydantic_dataclass
 from sqlalchemy.orm import configure_mappers
 from sqlmodel import SQLModel
-from typing_extensions import TypedDict  # pydantic requires this one before Python 3.12
+from typing_extensions import TypedDict
 
 import rpcfw
 

@@ -9,7 +9,6 @@ import sys
 import types
 from typing import NamedTuple
 
-from rpcfw._core.hints.pydantic_versions import is_pydantic_before
 from tests.values.samples import FORMS, LEAVES, Sampler, forms_of
 from tests.values.shapes import PYDANTIC, RECORDS, SETS, Member, Shape
 
@@ -285,8 +284,6 @@ class Program:
         scope = scope.below(shape.hooks)._replace(
             in_model=scope.in_model or is_model, is_pydantic_field=is_model
         )
-        if kind == "named tuple" and scope.in_model and is_pydantic_before(2, 14):  # rejected at startup
-            scope = scope._replace(modes=tuple(mode for mode in scope.modes if mode != "serializer"))
         if kind == "root model":
             shape.fields = [Member("root", self._shape(scope), "root", "root")]
             self._classes.append(f"class {name}(RootModel[{shape.fields[0].shape.text}]):\n    pass\n")

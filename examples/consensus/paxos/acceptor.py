@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeAlias
 
 from examples.consensus.paxos.messages import AcceptReply, Ballot, Prepare, PrepareReply, Proposal
 
-Vow: TypeAlias = Ballot | Proposal
+Vow = Ballot | Proposal
 """A durable record of an acceptor: a promise or an accepted proposal."""
 
 

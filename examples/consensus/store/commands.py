@@ -7,7 +7,6 @@ come last and have a default. Do not propose a new command until every server su
 from __future__ import annotations
 
 import enum
-from typing import TypeAlias
 
 import msgspec
 
@@ -77,7 +76,7 @@ class End(Command, frozen=True):
     lease: int
 
 
-AnyCommand: TypeAlias = Put | Append | CompareAndSet | Delete | Grant | End
+AnyCommand = Put | Append | CompareAndSet | Delete | Grant | End
 
 
 class Refusal(enum.StrEnum):
@@ -93,7 +92,7 @@ class Refusal(enum.StrEnum):
     """The store is full."""
 
 
-Result: TypeAlias = int | Refusal
+Result = int | Refusal
 """The result of a command. It uses built-in types so that it is unchanged by serialization."""
 
 _encoder = msgspec.msgpack.Encoder()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from typing import TypeAlias
 
 import msgspec
 
@@ -52,7 +51,7 @@ class Known(msgspec.Struct, frozen=True, tag=True):
     numbers: dict[str, int]
 
 
-Change: TypeAlias = Write | Tally | Known
+Change = Write | Tally | Known
 
 
 class Data:

@@ -77,5 +77,5 @@ async def write(client: rpcfw.Client, key: str, value: str) -> Receipt | None:
     """Write a value. Return the receipt, or None if the write was not acknowledged."""
     try:
         return await client.stub(StoreService).write(key, value)
-    except (rpcfw.RpcError, rpcfw.ServiceError):
+    except rpcfw.RpcError, rpcfw.ServiceError:
         return None

@@ -166,7 +166,7 @@ class MariadbSession:
             self._broken = None
             try:
                 self._ask(f"XA ROLLBACK {self._name(xid)}")
-            except (pymysql.Error, Again):
+            except pymysql.Error, Again:
                 self.close()  # closing also rolls back, after a short delay
         if self._is_in_transaction:
             self._is_in_transaction = False

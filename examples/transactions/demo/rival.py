@@ -52,7 +52,7 @@ class Rival:
         while True:
             try:
                 await self._take()
-            except (rpcfw.RpcError, rpcfw.ServiceError):
+            except rpcfw.RpcError, rpcfw.ServiceError:
                 await asyncio.sleep(PAUSE_S)
             else:
                 return now() - began

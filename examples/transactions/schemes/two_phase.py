@@ -184,7 +184,7 @@ class InDoubt:
         try:
             async with asyncio.timeout(ASK_S):
                 outcome = await self._coordinator.outcome(gid)
-        except (rpcfw.RpcError, TimeoutError):
+        except rpcfw.RpcError, TimeoutError:
             return  # retry in the next round
         try:
             await self._end(gid, commit=outcome == "committed")

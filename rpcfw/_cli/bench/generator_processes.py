@@ -96,7 +96,7 @@ class GeneratorProcesses:
             for link in cast("list[Connection]", wait(list(waiting), every_s)):
                 try:
                     kind, content = link.recv()
-                except (EOFError, OSError):
+                except EOFError, OSError:
                     message = "a load generator process exited unexpectedly; it may have been killed"
                     raise CommandError(message) from None
                 if kind == "ready":

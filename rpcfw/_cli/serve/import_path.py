@@ -52,6 +52,6 @@ def _new_interpreter_finds_rpcfw() -> bool:
     nowhere = subprocess.DEVNULL
     try:
         code = subprocess.call(command, stdin=nowhere, stdout=nowhere, stderr=nowhere, timeout=_TIMEOUT_S)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return True
     return code != _NOT_FOUND

@@ -149,5 +149,5 @@ async def _read(path: Path) -> list[Any] | None:
             finally:
                 writer.close()
             return families
-    except (OSError, ValueError):  # TimeoutError is an OSError
+    except OSError, ValueError:  # TimeoutError is an OSError
         return None

@@ -190,7 +190,7 @@ class Shutdown:
 
     def _end_after(self, delay_s: float) -> None:
         """Run the `atexit` hooks and end the process after a delay, even if the main thread is blocked."""
-        # Both timers start now, because Python 3.12 cannot start threads while the interpreter exits.
+        # Both timers start now, because Python cannot start threads while the interpreter exits.
         _after(delay_s, lambda: _end_stuck(self.timeout_code))
         _after(delay_s + HOOKS_S, lambda: end_now(self.timeout_code))
 
@@ -214,7 +214,7 @@ def end_now(code: int, print_message: Callable[[], None] | None = None) -> NoRet
         code: The exit code.
         print_message: Prints a final message.
     """
-    with contextlib.suppress(RuntimeError):  # Python 3.12 cannot start threads while the interpreter exits
+    with contextlib.suppress(RuntimeError):  # Python cannot start threads while the interpreter exits
         _after(OUTPUT_S, os._exit, code)
     _kill_children()
     if print_message is not None:

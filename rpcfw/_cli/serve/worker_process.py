@@ -106,16 +106,12 @@ class WorkerProcess:
 
 @contextlib.contextmanager
 def _closing_on_failure(link: socket.socket) -> Iterator[None]:
-    """Close a worker's control socket and raise OSError if its start fails. That also ends a half-started worker."""
+    """Close a worker's control socket if its start fails. That also ends a half-started worker."""
     try:
         yield
     except OSError:
         link.close()
         raise
-    except RuntimeError as error:
-        # Python 3.11 needs a thread for each child, which a limit on processes also counts.
-        link.close()
-        raise OSError(str(error)) from error
 
 
 def exit_reason(code: int) -> str:

@@ -78,7 +78,7 @@ def check_maker(value: object, name: str, method: str, example: str) -> None:
         )
     try:
         signature = signature_of(value)
-    except (TypeError, ValueError):  # some functions written in C have no signature
+    except TypeError, ValueError:  # some functions written in C have no signature
         return
     try:
         signature.bind()
@@ -200,7 +200,7 @@ def _as_code(value: object) -> str:
         return name
     try:
         parameters = signature_of(value).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return f"{value.__name__}(...)"
     needed = [
         p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)

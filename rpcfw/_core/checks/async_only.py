@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from typing import NoReturn, TypeVar
 
 C = TypeVar("C", bound=type)
 
 # `with` looks this name up first. With both names, the class would count as an `AbstractContextManager`.
-_FIRST_LOOKUP = "__exit__" if sys.version_info >= (3, 14) else "__enter__"
+_FIRST_LOOKUP = "__exit__"
 
 
 class _RequiresAsyncWith(TypeError, AttributeError):

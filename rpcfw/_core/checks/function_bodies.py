@@ -19,7 +19,7 @@ from types import CodeType, FunctionType
 from typing import Any
 
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
-_CONSTANT_LOADS = ("LOAD_CONST", "LOAD_COMMON_CONSTANT")  # Python 3.15 loads None with the second
+_CONSTANT_LOADS = ("LOAD_CONST", "LOAD_COMMON_CONSTANT")
 
 
 def is_empty(function: Any) -> bool:
@@ -50,10 +50,6 @@ def _returns_nothing(code: CodeType) -> bool:
             if not _takes_none(previous, step):
                 return False
             return_count += 1
-        elif step.opname == "RETURN_CONST":  # Python 3.12 and 3.13
-            if step.argval is not None:
-                return False
-            return_count += 1
     return return_count > 0
 
 
@@ -63,7 +59,7 @@ def yields_nothing(function: FunctionType) -> bool:
     is_async = inspect.isasyncgenfunction(function)
     yield_count = 0
     for previous, step in itertools.pairwise(dis.get_instructions(function)):
-        is_wrap = step.opname == "ASYNC_GEN_WRAP" or step.argrepr == "INTRINSIC_ASYNC_GEN_WRAP"
+        is_wrap = step.argrepr == "INTRINSIC_ASYNC_GEN_WRAP"
         if is_wrap or (step.opname == "YIELD_VALUE" and not is_async):
             if not _takes_none(previous, step):
                 return False
@@ -85,7 +81,7 @@ def definition_of(function: CodeType) -> ast.AST | None:
         if source[0].isspace():
             source = f"if True:\n{source}"
         node = ast.parse(source).body[0]
-    except (OSError, SyntaxError, SystemError):  # Python 3.11 fails if another thread parses at the same time
+    except OSError, SyntaxError:
         return None
     return node.body[0] if isinstance(node, ast.If) else node
 

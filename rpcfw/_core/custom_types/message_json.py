@@ -305,7 +305,7 @@ def _float_reader(field: Any) -> Read:
             value = _from_bool(field, value)
         try:
             number = float(value)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             raise UncommonError from None
         if abs(number) <= largest:
             return number

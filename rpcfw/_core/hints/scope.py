@@ -163,7 +163,7 @@ def not_defined_in(module: str) -> str:
 def _source_of(module: ModuleType) -> str | None:
     try:
         return inspect.getsource(module)
-    except (OSError, TypeError, SyntaxError):
+    except OSError, TypeError, SyntaxError:
         return None
 
 

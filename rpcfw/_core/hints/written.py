@@ -1,18 +1,15 @@
 """Reads and replaces annotations without resolving them.
 
-Python 3.14 evaluates annotations on first access, which raises NameError for a name that is defined later or only
+Python evaluates annotations on first access, which raises NameError for a name that is defined later or only
 imported under `if TYPE_CHECKING:`. Use these functions instead of `__annotations__` and `inspect.signature`.
 """
 
 from __future__ import annotations
 
 import inspect
-import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from typing import Any
-
-if sys.version_info >= (3, 14):
-    from annotationlib import Format, get_annotations
 
 
 def annotations_of(owner: Any) -> dict[str, Any]:
@@ -20,31 +17,21 @@ def annotations_of(owner: Any) -> dict[str, Any]:
 
     Undefined names are returned as forward references.
     """
-    if sys.version_info >= (3, 14):
-        annotations = get_annotations(owner, format=Format.FORWARDREF)
-        if not annotations and inspect.isroutine(owner) and hasattr(owner, "__wrapped__"):
-            # `functools.wraps` copies `__annotate__` instead of `__annotations__`. If code has assigned the wrapped
-            # function's `__annotations__` directly, the wrapper therefore has no annotations.
-            return annotations_of(owner.__wrapped__)
-        return annotations
-    else:
-        return inspect.get_annotations(owner)
+    annotations = get_annotations(owner, format=Format.FORWARDREF)
+    if not annotations and inspect.isroutine(owner) and hasattr(owner, "__wrapped__"):
+        # `functools.wraps` copies `__annotate__` instead of `__annotations__`. If code has assigned the wrapped
+        # function's `__annotations__` directly, the wrapper therefore has no annotations.
+        return annotations_of(owner.__wrapped__)
+    return annotations
 
 
 def set_annotations(cls: type, annotations: dict[str, Any]) -> None:
     """Replace the annotations of a class that rpcfw created."""
     cls.__annotations__ = annotations
-    if sys.version_info >= (3, 14):  # subclasses of a TypedDict get its fields from this function
-        cls.__annotate__ = lambda _format: dict(annotations)
+    # Subclasses of a TypedDict get its fields from this function.
+    cls.__annotate__ = lambda _format: dict(annotations)
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return the signature of a callable. Unknown names in its annotations become forward references."""
-    if sys.version_info >= (3, 14):
-        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
-    else:
-        code = getattr(function, "__code__", None)
-        is_mocked = not isinstance(getattr(code, "co_argcount", 0), int)
-        if is_mocked:  # early releases of Python 3.11 fail to read the code of an `AsyncMock`
-            return inspect.signature(function.__call__)  # type: ignore[operator]
-        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)

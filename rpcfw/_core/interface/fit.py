@@ -29,7 +29,7 @@ def misfit(function: Callable[..., Any], method: MethodSpec, provided: Collectio
     try:
         outermost = _without(signature_of(function, follow_wrapped=False), provided)
         innermost = _without(signature_of(function), provided)
-    except (TypeError, ValueError):  # some functions in C have no signature
+    except TypeError, ValueError:  # some functions in C have no signature
         return ""
     shown = outermost
     try:

@@ -51,7 +51,7 @@ def _held_by(holder: Any) -> list[Any]:
     if kind is MethodType:
         return [holder.__func__]
     if kind is FunctionType:
-        # Python 3.14 creates this function, which refers to all methods of its class.
+        # Python creates this function, which refers to all methods of its class.
         if holder.__name__ == "__annotate__":
             return []
         # Do not follow the globals of rpcfw's own wrappers. They include the table in `guards`, which would lead to

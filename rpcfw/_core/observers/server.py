@@ -19,7 +19,6 @@ from rpcfw._core.observers.observation import Observation, Observers
 from rpcfw._core.observers.observer import CallCounter, Observer, Side
 from rpcfw.errors import Code
 
-_SERVER = Side.SERVER  # looking up an enum member is slow on Python 3.11
 _NOT_BEGUN = math.inf
 """The start time of a call until its handler starts. A call that is cancelled before then is not counted."""
 
@@ -87,7 +86,7 @@ class ServerObservers(Observers):
         # They are the 13 fields of `ObservedCall`, followed by `observers`, `begun`, `server` and `counter`. The
         # literals are the initial values of fields that are not known yet, such as the outcome.
         return CountedCall(
-            call, _SERVER, _NOT_BEGUN, 0.0, peer, 0, size, 0, 0, 0, None, None, False, observers, (), self, counter
+            call, Side.SERVER, _NOT_BEGUN, 0.0, peer, 0, size, 0, 0, 0, None, None, False, observers, (), self, counter
         )  # fmt: skip
 
     def counter_for(self, method: _ServedMethod) -> CallCounter | None:
@@ -101,7 +100,7 @@ class ServerObservers(Observers):
         observers = self._others_for_compiled_calls
         # The fields are in the same order as in `counted`.
         return CountedCall(
-            call, _SERVER, began, 0.0, peer, 0, size, 0, 0, 0, None, None, False, observers, (), self, None
+            call, Side.SERVER, began, 0.0, peer, 0, size, 0, 0, 0, None, None, False, observers, (), self, None
         )  # fmt: skip
 
     def succeeded(self, counter: CallCounter, took_s: float) -> None:

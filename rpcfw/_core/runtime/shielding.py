@@ -1,6 +1,6 @@
 """Waits for a shared future without cancelling it.
 
-On Python 3.14, `asyncio.shield` logs an error if the future fails after a waiter was cancelled, even if the future's
+`asyncio.shield` logs an error if the future fails after a waiter was cancelled, even if the future's
 owner handles the failure. A connection attempt that outlives its first caller is an ordinary example.
 """
 

@@ -5,15 +5,11 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import sys
 from collections.abc import Callable
 from contextvars import Context
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 T = TypeVar("T")
-
-STARTS_AT_ONCE: Final = sys.version_info >= (3, 12)
-"""Whether `start_task` starts the handler eagerly, before it returns."""
 
 
 class HandlerTask(asyncio.Task[T]):
@@ -50,12 +46,11 @@ def drop(task: asyncio.Task[Any]) -> None:
     asyncio.Task.cancel(task)
 
 
-if sys.version_info >= (3, 12):
-    # Run eagerly until the handler first suspends. A handler that never suspends needs no loop iteration.
-    start_task: Callable[..., asyncio.Task[Any]] = functools.partial(asyncio.Task, eager_start=True)
-else:
-    start_task: Callable[..., asyncio.Task[Any]] = HandlerTask
-"""A function that creates the task for a handler, given the coroutine, `loop`, `name` and `context`."""
+start_task: Callable[..., asyncio.Task[Any]] = functools.partial(asyncio.Task, eager_start=True)
+"""A function that creates the task for a handler, given the coroutine, `loop`, `name` and `context`.
+
+The handler runs at once, until it first suspends. A handler that never suspends needs no loop iteration.
+"""
 
 
 def may_nest() -> bool:
@@ -77,5 +72,5 @@ def task_starter(loop: asyncio.AbstractEventLoop, *, late: bool = False) -> Call
     """
     own: Callable[..., asyncio.Task[Any]] | None = getattr(loop, "start_task", None)
     if own is None:
-        return HandlerTask if late or (STARTS_AT_ONCE and may_nest()) else start_task
+        return HandlerTask if late or may_nest() else start_task
     return functools.partial(own, late=True) if late else own

@@ -7,7 +7,6 @@ Creating a task costs more than a small call, so a task is reused if its handler
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable
 from contextvars import Context
 from typing import Any
@@ -34,13 +33,11 @@ class Carrier(asyncio.Task[None]):
         self._note_use()
         super().set_name(value)
 
-    if sys.version_info >= (3, 12):
-
-        def get_context(self) -> Context:
-            """Return the current handler's context. See `asyncio.Task.get_context`."""
-            relay: Any = self.get_coro()
-            context: Context | None = relay.context
-            return super().get_context() if context is None else context
+    def get_context(self) -> Context:
+        """Return the current handler's context. See `asyncio.Task.get_context`."""
+        relay: Any = self.get_coro()
+        context: Context | None = relay.context
+        return super().get_context() if context is None else context
 
     def _note_use(self) -> None:
         relay: Any = self.get_coro()
@@ -49,28 +46,7 @@ class Carrier(asyncio.Task[None]):
 
 def make_carrier(relay: Any, loop: asyncio.AbstractEventLoop, path: str) -> Carrier:
     """Create a reusable task for running handlers of the method at `path`."""
-    if sys.version_info >= (3, 12):
-        carrier = Carrier(relay, loop=loop, name=path, eager_start=True)
-    else:
-        carrier = Carrier(relay, loop=loop, name=path)
+    carrier = Carrier(relay, loop=loop, name=path, eager_start=True)
     # An idle carrier is a pending task, so asyncio would log an error if it is garbage collected.
     carrier._log_destroy_pending = False  # type: ignore[attr-defined]
     return carrier
-
-
-def _current_task() -> asyncio.Task[Any] | None:
-    try:
-        return asyncio.current_task()
-    except RuntimeError:  # no loop is running
-        return None
-
-
-def list_current_task() -> None:
-    """Make `asyncio.all_tasks()` include the task that the C extension uses to run the current handler."""
-    # asyncio keeps its tasks in a WeakSet, which calls each weak reference in its `data` to get the task.
-    # `_current_task` is called in the same way, so it acts as a reference to whichever task is running. Registering
-    # each carrier while its handler runs would cost 0.3 µs per call. Python 3.14 has no such references and makes
-    # registration cheap, so `dispatch.h` registers the carriers there instead.
-    if sys.version_info < (3, 14):
-        name = "_scheduled_tasks" if sys.version_info >= (3, 12) else "_all_tasks"
-        getattr(asyncio.tasks, name).data.add(_current_task)

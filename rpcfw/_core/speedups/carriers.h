@@ -193,7 +193,7 @@ static PyObject *relay_throw(Relay *self, PyObject *const *arguments, Py_ssize_t
     self->runs = 0;
     PySendResult status = result != NULL ? PYGEN_NEXT : PYGEN_ERROR;
     if (result == NULL && PyErr_ExceptionMatches(PyExc_StopIteration)) {
-        PyObject *stop = caught();
+        PyObject *stop = PyErr_GetRaisedException();
         result = PyObject_GetAttr(stop, str_value);
         Py_DECREF(stop);
         status = result == NULL ? PYGEN_ERROR : PYGEN_RETURN;
@@ -314,8 +314,7 @@ static int relay_is_used(Relay *self, PyObject *task, Py_ssize_t references) {
     return is_used;
 }
 
-/* Remove an idle carrier from `asyncio.all_tasks()`, because programs wait for and cancel those tasks. While it runs a
-   handler that has not suspended, it is listed as the current task. See `carrier.py`. */
+/* Remove an idle carrier from `asyncio.all_tasks()`, because programs wait for and cancel those tasks. */
 static int relay_hide(Relay *self) {
     if (self->hidden) return 0;
     self->hidden = 1;

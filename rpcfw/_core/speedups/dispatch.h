@@ -282,7 +282,7 @@ static int served_register(Served *self, PyObject *task) {
 
 /* Return the coroutine that ends a call in Python, with the current exception if there is one. */
 static PyObject *served_conclude(Served *self, PyObject *result, PyObject *body) {
-    PyObject *error = PyErr_Occurred() ? caught() : NULL, *coroutine = NULL;
+    PyObject *error = PyErr_Occurred() ? PyErr_GetRaisedException() : NULL, *coroutine = NULL;
     if (error != NULL) Py_CLEAR(self->front->recognized); /* the token may have expired or been revoked */
     PyObject *begun = Py_BuildValue("dn", self->began, self->size);
     if (begun != NULL && (self->registered || served_register(self, Py_False) == 0)) {
@@ -360,7 +360,7 @@ static int served_run(Served *self, Relay *relay, PyObject *context) {
     PySendResult status = relay->awaitable == NULL ? PYGEN_ERROR : PyIter_Send(relay->awaitable, Py_None, &result);
     if (status != PYGEN_NEXT) status = relay_end_job(relay, &result);
     relay->runs = 0;
-    PyObject *error = status == PYGEN_ERROR ? caught() : NULL;
+    PyObject *error = status == PYGEN_ERROR ? PyErr_GetRaisedException() : NULL;
     if (status != PYGEN_NEXT) {
         Py_CLEAR(result);
         Py_CLEAR(relay->awaitable);
@@ -411,9 +411,7 @@ static int served_enter_task(Served *self, Relay **taken) {
     Method *method = self->method;
     Relay *relay = *taken = relay_take(&method->idle, self->front->dispatch->loop, method->path);
     if (relay == NULL) return -1;
-#if PY_VERSION_HEX >= 0x030E0000 /* asyncio keeps its tasks in a linked list, so registering one is cheap */
     if (relay_show(relay) < 0) return -1;
-#endif
     if (done(call2(enter_task, relay->loop, relay->task)) == 0) return 0;
     PyErr_Clear();
     if (method->idle == NULL) method->idle = (Relay *)Py_NewRef((PyObject *)relay);

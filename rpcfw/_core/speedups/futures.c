@@ -56,11 +56,10 @@ static int future_wake(Future *self) {
     if (PyList_Append(settled, (PyObject *)self) < 0) return -1;
     if (PyList_GET_SIZE(settled) > 1) return 0;
     if (futures_schedule(self->futures) < 0) { /* e.g. from another thread in debug mode; the next future retries */
-        PyObject *type, *error, *traceback;
-        PyErr_Fetch(&type, &error, &traceback);
+        PyObject *error = PyErr_GetRaisedException();
         Py_CLEAR(self->wakeup);
         if (PyList_SetSlice(settled, 0, PyList_GET_SIZE(settled), NULL) < 0) PyErr_Clear();
-        PyErr_Restore(type, error, traceback);
+        PyErr_SetRaisedException(error);
         return -1;
     }
     return 0;
@@ -263,11 +262,10 @@ static PyObject *futures_wake(Futures *self, PyObject *Py_UNUSED(none)) {
     }
     for (Py_ssize_t i = 0; i < count; i++) {
         if (wake((Future *)PyList_GET_ITEM(settled, i)) == 0) continue;
-        PyObject *type, *error, *traceback; /* e.g. KeyboardInterrupt; the other tasks are woken later */
-        PyErr_Fetch(&type, &error, &traceback);
+        PyObject *error = PyErr_GetRaisedException(); /* e.g. KeyboardInterrupt; the other tasks are woken later */
         for (i++; i < count; i++)
             if (future_wake((Future *)PyList_GET_ITEM(settled, i)) < 0) PyErr_WriteUnraisable((PyObject *)self);
-        PyErr_Restore(type, error, traceback);
+        PyErr_SetRaisedException(error);
         Py_DECREF(settled);
         return NULL;
     }

@@ -221,7 +221,7 @@ static PyObject *http_route(HttpRequests *self, const Head *head, Text outline) 
 
 /* Pass the current exception, which the decoder has raised, to `CompiledConnection.reject`. */
 static int http_report_invalid(Served *served) {
-    PyObject *error = caught();
+    PyObject *error = PyErr_GetRaisedException();
     served->arguments = PyTuple_New(0);
     PyObject *arguments[] = {served->front->callbacks, served_call(served), error};
     int status = arguments[1] == NULL ? -1 : done(PyObject_VectorcallMethod(str_reject, arguments, 3, NULL));

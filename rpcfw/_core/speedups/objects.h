@@ -71,13 +71,3 @@ static inline int ignore_exception(void) {
     return 0;
 }
 
-/* Clear the current exception and return it with its traceback attached. */
-static inline PyObject *caught(void) {
-    PyObject *type, *error, *traceback;
-    PyErr_Fetch(&type, &error, &traceback);
-    PyErr_NormalizeException(&type, &error, &traceback);
-    if (traceback != NULL) PyException_SetTraceback(error, traceback);
-    Py_XDECREF(type);
-    Py_XDECREF(traceback);
-    return error;
-}

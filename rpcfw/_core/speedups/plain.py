@@ -426,7 +426,7 @@ class Stub:
     """
 
     __slots__ = ("_client", "_default_timeout_s", "_handler", "_loop", "_metadata", "_naming",
-                 "_reply_metadata", "_route", "_thread", "_timeout_s")  # fmt: skip
+                 "_reply_metadata", "_route", "_timeout_s")  # fmt: skip
 
     _client: Any
     _default_timeout_s: Any
@@ -436,7 +436,6 @@ class Stub:
     _naming: Any
     _reply_metadata: Any
     _route: Any
-    _thread: Any
     _timeout_s: Any
 
 

@@ -185,7 +185,7 @@ static Py_ssize_t receiver_read(Receiver *self, Py_ssize_t size) {
     Py_DECREF(data);
     Py_DECREF(handlers);
     if (frames >= 0) return frames;
-    PyObject *error = caught(); /* the reader re-raises it unless it is a ProtocolError */
+    PyObject *error = PyErr_GetRaisedException(); /* the reader re-raises it unless it is a ProtocolError */
     int status = done(call_method1((PyObject *)reader, str_fail, error));
     Py_DECREF(error);
     return status;

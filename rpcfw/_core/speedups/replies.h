@@ -156,18 +156,15 @@ static int caller_take(Caller *self, unsigned flags, uint32_t stream, const char
     if (PyDict_DelItem(self->pending, key) < 0) goto end;
     PyObject *future = PyTuple_GET_ITEM(pending, 0);
     if (done(call_method1(future, str_set_result, result)) < 0) {
-        PyObject *type, *error, *traceback;
-        PyErr_Fetch(&type, &error, &traceback);
+        PyObject *error = PyErr_GetRaisedException();
         PyObject *is_done = call_method(future, str_done);
         int expected = is_done == Py_True; /* it is done if the caller was just cancelled */
         Py_XDECREF(is_done);
         if (!expected) {
-            PyErr_Restore(type, error, traceback);
+            PyErr_SetRaisedException(error);
             goto end;
         }
-        Py_XDECREF(type);
-        Py_XDECREF(error);
-        Py_XDECREF(traceback);
+        Py_DECREF(error);
     }
     status = 0;
     if (PyDict_GET_SIZE(self->pending) == 0) { /* a draining connection can close now */

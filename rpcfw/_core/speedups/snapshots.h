@@ -15,19 +15,6 @@ static int copy_entry(PyObject *rules, PyObject *found, PyObject *dict, PyObject
     return status;
 }
 
-/* Give a new object the attributes in a dict. */
-static int set_state(PyObject *object, PyObject *state) {
-#if PY_VERSION_HEX >= 0x030D0000 && PY_VERSION_HEX < 0x030E0000
-    /* In early releases of 3.13, an object keeps reading its empty inline values after PyObject_GenericSetDict. */
-    PyObject *own = PyObject_GenericGetDict(object, NULL);
-    int status = own == NULL ? -1 : PyDict_Update(own, state);
-    Py_XDECREF(own);
-    return status;
-#else
-    return PyObject_GenericSetDict(object, state, NULL);
-#endif
-}
-
 static PyObject *copied_record(PyObject *rules, PyObject *found, PyObject *value, PyObject *rule) {
     PyObject *copy = Py_TYPE(value)->tp_alloc(Py_TYPE(value), 0), *keys = PyTuple_GET_ITEM(rule, 2);
     for (int is_deep = 0; is_deep < 2; is_deep++) {
@@ -50,7 +37,7 @@ static PyObject *copied_record(PyObject *rules, PyObject *found, PyObject *value
         PyObject *key = PyTuple_GET_ITEM(keys, i), *part = PyDict_GetItemWithError(state, key);
         if (part == NULL ? PyErr_Occurred() != NULL : copy_entry(rules, found, state, key, part) < 0) Py_CLEAR(state);
     }
-    if (state == NULL || set_state(copy, state) < 0) Py_CLEAR(copy);
+    if (state == NULL || PyObject_GenericSetDict(copy, state, NULL) < 0) Py_CLEAR(copy);
     Py_XDECREF(state);
     return copy;
 }

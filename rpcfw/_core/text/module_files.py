@@ -139,7 +139,7 @@ def _imports_beside(path: Path) -> tuple[set[str], bool]:
     for file in files:
         try:
             tree = ast.parse(file.read_bytes())
-        except (OSError, SyntaxError, ValueError):
+        except OSError, SyntaxError, ValueError:
             continue
         for node in ast.walk(tree):
             if isinstance(node, ast.Import):

@@ -33,11 +33,11 @@ def pem_problem(*paths: str | os.PathLike[str] | None) -> str:
 def client_context(ca: str | os.PathLike[str] | None = None) -> ssl.SSLContext:
     """Return an SSL context for a client that trusts the certificates in a PEM file, or the system's by default.
 
-    TLS connections, registries, configuration stores and JWKS downloads do not use `ssl.VERIFY_X509_STRICT`, the
-    default since Python 3.13, unless the user passes an `SSLContext`.
+    TLS connections, registries, configuration stores and JWKS downloads do not use `ssl.VERIFY_X509_STRICT`,
+    Python's default, unless the user passes an `SSLContext`.
     """
     context = ssl.create_default_context(cafile=ca or None)
-    # Python 3.13 sets this flag. It rejects private CAs that tls:// accepts, such as those without `keyUsage`.
+    # This flag rejects private CAs that tls:// accepts, such as those without `keyUsage`.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if ca:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust an intermediate CA without its root

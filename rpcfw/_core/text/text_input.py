@@ -103,7 +103,7 @@ def hint_at(text: str, at: int) -> str:
     first = rest[:1]
     if first.isspace() and not first.isascii():
         return f"; replace the whitespace character U+{ord(first):04X} with a regular space"
-    # For a trailing comma, Python 3.13 reports the position of the comma, and earlier versions that of the bracket.
+    # For a trailing comma, a parser reports the position of either the comma or the bracket.
     if first == ",":
         before = ","
         first = text[at + 1 :].lstrip()[:1]

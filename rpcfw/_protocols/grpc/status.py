@@ -137,7 +137,7 @@ def status_of(
             details.append(
                 _packed(error_details_pb2.ErrorInfo(reason=error.code.name, domain=_DOMAIN, metadata=values))
             )
-    except (TypeError, ValueError, OverflowError, RecursionError):
+    except TypeError, ValueError, OverflowError, RecursionError:
         return GrpcStatus(code, f"{message} (the details cannot be serialized)")
     # An error from `error_with_details` is sent as a google.rpc.Status even if its list of details is empty.
     return GrpcStatus(code, str(message), details, is_rich=DETAILS in error.details)

@@ -80,7 +80,7 @@ class ServerAddresses:
         try:
             async with asyncio.timeout(SEARCH_S):
                 await race(self._addresses, attempt)
-        except (OSError, RpcError):  # including TimeoutError
+        except OSError, RpcError:  # including TimeoutError
             return None
         address, route = answers[0]
         self._prefer(address)
@@ -94,7 +94,7 @@ class ServerAddresses:
             await asyncio.wait_for(self._ping(address), _REFUSAL_S)
         except TimeoutError:  # the server is busy
             return False
-        except (OSError, RpcError):
+        except OSError, RpcError:
             return True
         return False
 

@@ -44,6 +44,6 @@ def unpack_failure(codec: MethodCodec, body: bytes | memoryview, *, refused: boo
 def _declared(body: bytes | memoryview) -> tuple[str, bytes]:
     try:
         reply = msgspec.msgpack.decode(body, type=_DeclaredReply)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return "", b""
     return reply.declared, reply.fields

@@ -63,7 +63,7 @@ def default_data(member: RecordField, *, reveal: bool = False) -> Any:
     default = UNKNOWN if member.default is None else member.default()
     try:
         return ABSENT if default is UNKNOWN else data_converter(datetime.datetime, reveal=reveal)(default)
-    except (NotImplementedError, TypeError, ValueError):
+    except NotImplementedError, TypeError, ValueError:
         return ABSENT
 
 
@@ -241,7 +241,7 @@ def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, re
             raise TypeError(f"expected {form.name or 'a message'}, got {type(data).__name__}")
         written = {}
         for key, name, unconverted_class, write, default, is_required in steps:
-            value = data[key] if key in data else default  # noqa: SIM401  # `get` is slower
+            value = data[key] if key in data else default
             try:
                 if type(value) is unconverted_class:
                     written[name] = value

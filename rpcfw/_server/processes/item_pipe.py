@@ -73,7 +73,7 @@ class ItemPipe:
             await self._loop.sock_sendall(self._connection, b"?")
             length = await self._read(self._connection, _LENGTH_BYTES)
             return await self._read(self._connection, int.from_bytes(length))
-        except (ConnectionError, EOFError):
+        except ConnectionError, EOFError:
             return None
 
     async def _read(self, connection: socket.socket, size: int) -> bytes:

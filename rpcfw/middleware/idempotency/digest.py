@@ -220,7 +220,7 @@ def _comparable(value: Any) -> object:
 def _encode(parts: Any) -> bytes:
     try:
         return _pack(parts)
-    except (OverflowError, UnicodeError):  # msgpack has no integers above 64 bits, and no surrogates
+    except OverflowError, UnicodeError:  # msgpack has no integers above 64 bits, and no surrogates
         # Parts are never maps, so wrapping the substitute in one keeps it distinct from real values.
         return _pack({0: [*map(_encode, parts)] if isinstance(parts, list | tuple) else ascii(parts)})
 

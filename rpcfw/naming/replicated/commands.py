@@ -6,8 +6,6 @@ must not ignore a change, increase `FORMAT`. Every leader records the format in 
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 import msgspec
 
 from rpcfw.naming.interface import Claim
@@ -72,7 +70,7 @@ class Unbind(msgspec.Struct, frozen=True, tag="unbind"):
     number: int
 
 
-Command: TypeAlias = Lead | Register | Renew | Expire | Unbind
+Command = Lead | Register | Renew | Expire | Unbind
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Command)

@@ -7,7 +7,6 @@ message with its receiver. Heartbeats are separate messages so that their replie
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from rpcfw.raft.core.configuration import Configuration
 
@@ -212,7 +211,7 @@ class TimeoutNow:
     sender: str
 
 
-Message: TypeAlias = (
+Message = (
     RequestVote
     | VoteReply
     | AppendEntries

@@ -226,7 +226,7 @@ def _result(outcome: Outcome) -> _Observed:
 def _text(encoded: bytes) -> str:
     try:
         return repr(msgspec.msgpack.decode(encoded, ext_hook=lambda code, data: (code, bytes(data))))
-    except (msgspec.DecodeError, TypeError):  # a dict whose keys are dataclasses requires its type
+    except msgspec.DecodeError, TypeError:  # a dict whose keys are dataclasses requires its type
         return repr(encoded)
 
 

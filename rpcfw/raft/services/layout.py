@@ -195,7 +195,7 @@ class Column:
                 inside = [[each for each in values if each is not None]]
             else:
                 inside = [part._field_values(values) for part in self._children]
-        except (AttributeError, TypeError):  # a value does not match its annotation
+        except AttributeError, TypeError:  # a value does not match its annotation
             yield Column(self.path, Any), values
             return
         for part, column in zip(self._children, inside, strict=True):

@@ -298,7 +298,7 @@ class StateCorrector(Corrector):
         try:
             model = self._get(place[:-2])
             shared = self._get(data) if kind == SHARED else MISSING
-        except (LookupError, AttributeError, TypeError):  # this version lacks the place
+        except LookupError, AttributeError, TypeError:  # this version lacks the place
             return
         name = place[-1]
         if name not in _names_of(type(model)):
@@ -351,7 +351,7 @@ def _could_hold(declared: object, shared: Any, encoded: Any) -> bool:
         if shared is not MISSING:
             encoded = values.encode("value", Any, shared)
         values.decode("value", declared, encoded)
-    except (ValueError, InterfaceError):  # a private attribute may have a type that cannot be decoded
+    except ValueError, InterfaceError:  # a private attribute may have a type that cannot be decoded
         return False
     return True
 

@@ -199,7 +199,6 @@ class DnsRegistry:
         request_backoff = Backoff(min(_FIRST_RETRY_S, min_ttl_s), min_ttl_s, _EARLY_BACKOFF)
         first_delay_s = request_backoff.next_s()
         failures = 0
-        task = asyncio.current_task()
         while True:
             was_requested = followed.requested.is_set()
             before = followed.endpoints
@@ -221,9 +220,6 @@ class DnsRegistry:
                     if self._name_for(service) == followed.finder.name:
                         self._publish(service, found.endpoints)
                 pause_s = max(min_ttl_s, min(found.ttl_s, self._options.max_ttl_s))
-            if task is not None and task.cancelling():
-                # On Python 3.11, the `wait_for` in dnspython loses a cancellation that arrives with the answer.
-                raise asyncio.CancelledError
             if not was_requested or followed.endpoints != before:
                 request_backoff.reset()
             jitter = 1.0 + _MAX_JITTER * rng.random()  # spread out the queries of different clients

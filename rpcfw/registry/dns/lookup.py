@@ -225,7 +225,7 @@ def _read_hosts(path: str, version: object) -> Mapping[str, set[str]]:
     try:
         with open(path, encoding="utf-8-sig", errors="replace") as file:
             lines = [line.partition("#")[0].split() for line in file]
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return {}
     except OSError as error:
         raise LookupFailed(f"failed to read {path}: {error.strerror}") from None

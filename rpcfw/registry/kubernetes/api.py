@@ -66,7 +66,7 @@ class _Connector(aiohttp.TCPConnector):
 
     async def close(self, **options: Any) -> None:
         if self._latest is not None:
-            # Python 3.11.2 fails to abort a TLS transport that the server and aiohttp have both closed. Checking
+            # asyncio can fail to abort a TLS transport that the server and aiohttp have both closed. Checking
             # `is_closing` instead would also skip a transport that is still waiting for the TLS shutdown.
             with contextlib.suppress(AttributeError):
                 self._latest.abort()

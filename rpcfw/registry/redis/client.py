@@ -1,8 +1,7 @@
 """Creates redis-py clients from a registry URL, for a single server or a Sentinel-managed primary.
 
-redis-py handles authentication, TLS and primary discovery. The settings here ensure, for all redis-py versions, that
-the certificate's host name is verified and that one Sentinel cannot use up the whole request timeout. See "Sentinel
-client spec" in the Redis documentation.
+redis-py handles authentication, TLS and primary discovery. The settings here ensure that one Sentinel cannot use up
+the whole request timeout. See "Sentinel client spec" in the Redis documentation.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 from urllib.parse import SplitResult, parse_qsl, urlencode
 
-from redis.asyncio import ConnectionPool, Redis, Sentinel, SSLConnection
+from redis.asyncio import ConnectionPool, Redis, Sentinel
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisError
@@ -22,7 +21,6 @@ from redis.exceptions import RedisError
 from rpcfw.registry.remote import split_url
 from rpcfw.registry.store_connection import TLS_OPTIONS, host_and_port
 
-_HAS_VERIFY_FLAGS = hasattr(SSLConnection, "exclude_verify_flags")
 _SENTINEL_PORT = 26379
 _PLACEHOLDER_HOST = "primary"
 """Placeholder for the primary's host in a URL. redis-py replaces it by the address from the Sentinels."""
@@ -63,45 +61,21 @@ def open_clients(url: str, timeout_s: float) -> Clients:
         if parts.scheme != "rediss" and (name in TLS_OPTIONS or name.startswith("ssl_")):
             raise ValueError(f"{name}= requires TLS; use the rediss:// scheme, or remove the option")
     options: dict[str, Any] = {
-        # The caller enforces the timeout. redis-py uses asyncio.wait_for, which loses cancellations before Python 3.12.
+        # The caller enforces the timeout.
         "socket_timeout": None,
         "socket_connect_timeout": timeout_s,
         # Disable redis-py's retries, because the callers retry with their own backoff.
         "retry": Retry(NoBackoff(), 0),
         "decode_responses": False,
     }
-    # A URL with `ssl_cert_reqs` may disable certificate verification, which the host name check requires.
-    if parts.scheme == "rediss" and "ssl_cert_reqs" not in query:
-        options["ssl_check_hostname"] = True  # the default from redis-py 6.0 on
-    # Accept the same certificates as tls://, which trusts an intermediate CA, and has no strict mode as in Python 3.13.
+    # Accept the same certificates as tls://, which trusts an intermediate CA, and does not use Python's strict mode.
     added_flags = [ssl.VERIFY_X509_PARTIAL_CHAIN] if "ssl_ca_certs" in query else []
-    if parts.scheme == "rediss" and _HAS_VERIFY_FLAGS and "ssl_include_verify_flags" not in query:
+    if parts.scheme == "rediss" and "ssl_include_verify_flags" not in query:
         options["ssl_exclude_verify_flags"] = [ssl.VERIFY_X509_STRICT]
         options["ssl_include_verify_flags"] = added_flags
     if "sentinel" in query:
-        clients = _by_sentinels(parts, query, options, timeout_s)
-    else:
-        clients = Clients(parts.netloc.rpartition("@")[2], Redis.from_url(url, **options))
-    if parts.scheme == "rediss" and not _HAS_VERIFY_FLAGS:
-        for client in (clients.redis, *clients.sentinels):
-            _set_verify_flags(client.connection_pool, added_flags)
-    return clients
-
-
-def _set_verify_flags(pool: Any, added_flags: list[ssl.VerifyFlags]) -> None:
-    """Clear `VERIFY_X509_STRICT` and add flags on a pool's new connections, if redis-py has no options for that."""
-    make_connection = pool.make_connection
-
-    def make_lenient_connection() -> SSLConnection:
-        connection: SSLConnection = make_connection()
-        with contextlib.suppress(OSError):  # redis-py reports an unreadable file when it connects
-            context = connection.ssl_context.get()
-            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-            for flag in added_flags:
-                context.verify_flags |= flag
-        return connection
-
-    pool.make_connection = make_lenient_connection
+        return _by_sentinels(parts, query, options, timeout_s)
+    return Clients(parts.netloc.rpartition("@")[2], Redis.from_url(url, **options))
 
 
 def _by_sentinels(

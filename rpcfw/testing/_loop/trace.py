@@ -126,7 +126,7 @@ class Trace:
         ]
         try:
             encoded = b"".join(map(_encode, facts))
-        except (OverflowError, UnicodeEncodeError):
+        except OverflowError, UnicodeEncodeError:
             encoded = b"".join(map(_encode_any, facts))
         self._hash.update(encoded)
         self._unhashed.clear()
@@ -170,7 +170,7 @@ def _encode_any(facts: object) -> bytes:
     """Encode an event that may contain integers over 64 bits or lone surrogates."""
     try:
         return _encode(facts)
-    except (OverflowError, UnicodeEncodeError):
+    except OverflowError, UnicodeEncodeError:
         return repr(facts).encode("utf-8")
 
 

@@ -112,7 +112,7 @@ class SimServer(asyncio.AbstractServer):
             link.abort()
 
     async def wait_closed(self) -> None:
-        """Wait until the server and all accepted connections are closed, as asyncio does since Python 3.12."""
+        """Wait until the server and all accepted connections are closed, as asyncio does."""
         if not self._closed or self._links:
             waiter = self._loop.create_future()
             self._waiters.append(waiter)

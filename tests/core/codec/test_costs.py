@@ -141,7 +141,7 @@ def test_a_flat_list_of_floats_is_limited():
 @pytest.mark.slow
 def test_flags_that_earlier_messages_created_count_towards_the_limit():
     rpcfw.set_message_limits(max_decoded_bytes=64 << 20)
-    names = [f"BIT_{n}" for n in range(17)]  # early versions of Python 3.11 do not keep unnamed bits
+    names = [f"BIT_{n}" for n in range(17)]
     decode = plan_of(list[enum.IntFlag("Mode", names)]).decode
     decode(first := encode_value([*range(40_000)]))
     with pytest.raises(ValueError, match="max_decoded_bytes"):

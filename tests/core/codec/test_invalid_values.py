@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import sys
 import tracemalloc
 from collections.abc import Callable, Iterator
 from datetime import date, datetime
@@ -229,12 +228,8 @@ def test_a_type_that_cannot_be_serialized_is_rejected_when_its_plan_is_built() -
         match=r"pydantic failed to build a validator for .*: .*Row.*replace the unsupported type with a dataclass",
     ):
         plan_of(pydantic.HttpUrl | Row)
-    if sys.version_info < (3, 12):  # pydantic rejects the TypedDict of these versions
-        with pytest.raises(TypeError):
-            plan_of(Line | Options)
-    else:
-        plan = plan_of(Line | Options)
-        assert plan.decode(plan.encode({"depth": 1})) == {"depth": 1}
+    plan = plan_of(Line | Options)
+    assert plan.decode(plan.encode({"depth": 1})) == {"depth": 1}
 
 
 # bombs

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 import msgspec
@@ -47,56 +46,54 @@ GENERICS = {
         "[Order(1)]",
     ),
 }
-if sys.version_info >= (3, 12):
-    GENERICS |= {
-        "a dataclass": (
-            "@dataclass\nclass Page[T]:\n    items: list[T]\n    next: Page[T] | None = None",
-            "Page[Order]",
-            "Page([Order(1)], Page([]))",
-        ),
-        "a dataclass in a dataclass": (
-            "@dataclass\nclass Page[T]:\n    items: list[T]\n"
-            "@dataclass\nclass Book[T]:\n    pages: dict[str, Page[T]]\n    page: Page[Page[T]]",
-            "Book[Order]",
-            "Book({'a': Page([Order(1)])}, Page([Page([Order(2)])]))",
-        ),
-        "a dataclass that derives from one": (
-            "@dataclass\nclass Page[T]:\n    items: list[T]\n@dataclass\nclass Book[T](Page[list[T]]):\n    more: T",
-            "Book[int]",
-            "Book([[1]], 2)",
-        ),
-        "a Struct": ("class Box[T](msgspec.Struct):\n    item: T", "Box[Order]", "Box(Order(1))"),
-        "a TypedDict": ("class Box[T](TypedDict):\n    item: T", "Box[Order]", "{'item': Order(1)}"),
-        "a TypedDict that derives from one": (
-            "class Box[T](TypedDict):\n    item: T\nclass Crate[T](Box[list[T]]):\n    more: T",
-            "Crate[Order]",
-            "{'item': [Order(1)], 'more': Order(2)}",
-        ),
-        "a NamedTuple": ("class Box[T](NamedTuple):\n    item: T", "Box[Order]", "Box(Order(1))"),
-        "a pydantic model": (
-            "class Box[T](pydantic.BaseModel):\n    item: T",
-            "Box[Order] | None",
-            "Box[Order](item=Order(1))",
-        ),
-    }
-if sys.version_info >= (3, 13):
-    GENERICS |= {
-        "a variable with a default": (
-            "@dataclass\nclass Box[T = Order]:\n    item: T",
-            "Box",
-            "Box(Order(1))",
-        ),
-        "a default made of another variable": (
-            "@dataclass\nclass Box[T, U = list[T]]:\n    item: T\n    more: U",
-            "Box[Order]",
-            "Box(Order(1), [Order(2)])",
-        ),
-        "a field whose class has a default for its variable": (
-            "@dataclass\nclass Box[T = Order]:\n    item: T\n@dataclass\nclass Crate:\n    box: Box",
-            "Crate",
-            "Crate(Box(Order(1)))",
-        ),
-    }
+GENERICS |= {
+    "a dataclass": (
+        "@dataclass\nclass Page[T]:\n    items: list[T]\n    next: Page[T] | None = None",
+        "Page[Order]",
+        "Page([Order(1)], Page([]))",
+    ),
+    "a dataclass in a dataclass": (
+        "@dataclass\nclass Page[T]:\n    items: list[T]\n"
+        "@dataclass\nclass Book[T]:\n    pages: dict[str, Page[T]]\n    page: Page[Page[T]]",
+        "Book[Order]",
+        "Book({'a': Page([Order(1)])}, Page([Page([Order(2)])]))",
+    ),
+    "a dataclass that derives from one": (
+        "@dataclass\nclass Page[T]:\n    items: list[T]\n@dataclass\nclass Book[T](Page[list[T]]):\n    more: T",
+        "Book[int]",
+        "Book([[1]], 2)",
+    ),
+    "a Struct": ("class Box[T](msgspec.Struct):\n    item: T", "Box[Order]", "Box(Order(1))"),
+    "a TypedDict": ("class Box[T](TypedDict):\n    item: T", "Box[Order]", "{'item': Order(1)}"),
+    "a TypedDict that derives from one": (
+        "class Box[T](TypedDict):\n    item: T\nclass Crate[T](Box[list[T]]):\n    more: T",
+        "Crate[Order]",
+        "{'item': [Order(1)], 'more': Order(2)}",
+    ),
+    "a NamedTuple": ("class Box[T](NamedTuple):\n    item: T", "Box[Order]", "Box(Order(1))"),
+    "a pydantic model": (
+        "class Box[T](pydantic.BaseModel):\n    item: T",
+        "Box[Order] | None",
+        "Box[Order](item=Order(1))",
+    ),
+}
+GENERICS |= {
+    "a variable with a default": (
+        "@dataclass\nclass Box[T = Order]:\n    item: T",
+        "Box",
+        "Box(Order(1))",
+    ),
+    "a default made of another variable": (
+        "@dataclass\nclass Box[T, U = list[T]]:\n    item: T\n    more: U",
+        "Box[Order]",
+        "Box(Order(1), [Order(2)])",
+    ),
+    "a field whose class has a default for its variable": (
+        "@dataclass\nclass Box[T = Order]:\n    item: T\n@dataclass\nclass Crate:\n    box: Box",
+        "Crate",
+        "Crate(Box(Order(1)))",
+    ),
+}
 
 
 JSON = 'Json = TypeAliasType("Json", "dict[str, Json] | list[Json] | str | int | float | bool | None")\n'
@@ -151,21 +148,20 @@ ALIASES = {
         "Tree({'a': Tree({'b': Tree({})})})",
     ),
 }
-if sys.version_info >= (3, 12):
-    STATEMENT = "type Json = dict[str, Json] | list[Json] | str | int | float | bool | None\n"
-    ALIASES |= {
-        "JSON by a type statement": (STATEMENT, "Json", DEEP),
-        "JSON by a type statement in a Struct": (
-            STATEMENT + "class Row(msgspec.Struct):\n    data: Json",
-            "list[Row]",
-            f"[Row({DEEP})]",
-        ),
-        "a generic tree by a type statement": (
-            "type Tree[T] = T | list[Tree[T]]",
-            "Tree[Order]",
-            "[Order(1), [Order(2), [[[[[[[[[Order(3)]]]]]]]]]]]",
-        ),
-    }
+STATEMENT = "type Json = dict[str, Json] | list[Json] | str | int | float | bool | None\n"
+ALIASES |= {
+    "JSON by a type statement": (STATEMENT, "Json", DEEP),
+    "JSON by a type statement in a Struct": (
+        STATEMENT + "class Row(msgspec.Struct):\n    data: Json",
+        "list[Row]",
+        f"[Row({DEEP})]",
+    ),
+    "a generic tree by a type statement": (
+        "type Tree[T] = T | list[Tree[T]]",
+        "Tree[Order]",
+        "[Order(1), [Order(2), [[[[[[[[[Order(3)]]]]]]]]]]]",
+    ),
+}
 
 
 async def echoed(declare: Declare, source: str, declared: str, value: str) -> tuple[Any, Any]:

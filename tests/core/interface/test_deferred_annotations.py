@@ -1,7 +1,4 @@
-"""Annotations that name a class before it is defined, or one that is only imported for type checkers.
-
-Python 3.14 allows these without `from __future__ import annotations`. Earlier versions run the same programs with it.
-"""
+"""Annotations that name a class before it is defined, or one that is only imported for type checkers."""
 
 import importlib
 import inspect
@@ -41,8 +38,7 @@ def load(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
 
     def load(*parts):
-        future = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
-        (tmp_path / "deferred.py").write_text("\n".join([future, HEADER, *map(textwrap.dedent, parts)]))
+        (tmp_path / "deferred.py").write_text("\n".join([HEADER, *map(textwrap.dedent, parts)]))
         importlib.invalidate_caches()
         return importlib.import_module("deferred")
 

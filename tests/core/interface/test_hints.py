@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import sys
 from collections.abc import AsyncIterator
 from typing import (
     Annotated,
@@ -195,10 +194,9 @@ ALIASES = {
     "Annotated": ("Alias = Annotated[int, 'positive']", "int"),
     "nested": ("Alias = Annotated[NewType('Id', NewType('Number', int)), 'positive']", "int"),
 }
-if sys.version_info >= (3, 12):  # the syntax exists from there on
-    ALIASES["type statement"] = ("type Alias = int", "int")
-    ALIASES["generic type statement"] = ("type Of[T] = T\nAlias = Of[int]", "int")
-    ALIASES["type statement that names a later one"] = ("type Alias = Later\ntype Later = int", "int")
+ALIASES["type statement"] = ("type Alias = int", "int")
+ALIASES["generic type statement"] = ("type Of[T] = T\nAlias = Of[int]", "int")
+ALIASES["type statement that names a later one"] = ("type Alias = Later\ntype Later = int", "int")
 
 
 @pytest.mark.parametrize(("source", "kind"), ALIASES.values(), ids=ALIASES.keys())
@@ -209,11 +207,9 @@ def test_an_alias_resolves_to_its_underlying_type(declare: Declare, source: str,
 
 
 NEW_GENERICS = {"TypeVar": "V = TypeVar('V')\n@dataclass\nclass Of(Generic[V]):\n    item: 'list[V]'"}
-if sys.version_info >= (3, 12):
-    NEW_GENERICS["type parameters"] = "@dataclass\nclass Of[V]:\n    item: 'list[V]'"
-    NEW_GENERICS["a Struct with type parameters"] = "class Of[V](msgspec.Struct):\n    item: 'list[V]'"
-if sys.version_info >= (3, 13):
-    NEW_GENERICS["type parameters with a default"] = "@dataclass\nclass Of[U, V = int]:\n    item: 'list[V]'"
+NEW_GENERICS["type parameters"] = "@dataclass\nclass Of[V]:\n    item: 'list[V]'"
+NEW_GENERICS["a Struct with type parameters"] = "class Of[V](msgspec.Struct):\n    item: 'list[V]'"
+NEW_GENERICS["type parameters with a default"] = "@dataclass\nclass Of[U, V = int]:\n    item: 'list[V]'"
 
 
 @pytest.mark.parametrize("source", NEW_GENERICS.values(), ids=NEW_GENERICS.keys())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from asyncio.tasks import _enter_task, _leave_task  # type: ignore[attr-defined]  # what a nested loop needs
 from contextvars import ContextVar
 from typing import Any
@@ -167,9 +166,7 @@ async def test_a_handler_cannot_end_or_resume_its_own_coroutine() -> None:
         assert await client.stub(Tasks).close() == ["coroutine already executing"] * 4
 
 
-if sys.version_info >= (3, 12):
-
-    async def test_a_task_knows_the_context_of_its_handler() -> None:
-        async with rpcfw.serve(Tasks()) as server, rpcfw.connect(server.endpoint) as client:
-            stub = client.stub(Tasks)
-            assert [await stub.contexts(number) for number in (1, 2)] == [[1, 1], [2, 2]]
+async def test_a_task_knows_the_context_of_its_handler() -> None:
+    async with rpcfw.serve(Tasks()) as server, rpcfw.connect(server.endpoint) as client:
+        stub = client.stub(Tasks)
+        assert [await stub.contexts(number) for number in (1, 2)] == [[1, 1], [2, 2]]

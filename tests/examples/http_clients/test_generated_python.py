@@ -52,7 +52,9 @@ class Generated:
             body = (*typing.get_args(hints["body"]), hints["body"])[0]  # noqa: TID251
             items = typing.get_args(body)  # noqa: TID251
             arguments["body"] = (
-                [*map(items[0].from_dict, *fields.values())] if items else body.from_dict(fields)
+                [*map(items[0].from_dict, *fields.values(), strict=False)]
+                if items
+                else body.from_dict(fields)
             )
         with self.package.AuthenticatedClient(
             self.url, token or "none", httpx_args={"trust_env": False}

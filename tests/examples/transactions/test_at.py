@@ -184,7 +184,7 @@ async def transact(
         for bank, work in steps:
             results.append(await bank.work(gid, work))
             await asyncio.sleep(rng.random() / 100)
-    except (rpcfw.RpcError, sqlite3.IntegrityError):  # another one has the lock, or the seat
+    except rpcfw.RpcError, sqlite3.IntegrityError:  # another one has the lock, or the seat
         commit = False
     await coordinator.decide(gid, commit)
     return results if commit else []

@@ -44,7 +44,7 @@ def traced(handler: rpcfw.Handler) -> rpcfw.Handler:
 
 
 def limited(handler: rpcfw.Handler) -> rpcfw.Handler:
-    """Runs the handler in a task of its own, as `asyncio.wait_for` does on Python 3.11."""
+    """Runs the handler in a task of its own."""
 
     async def limit(call: Call) -> Any:
         return await asyncio.create_task(run(call))

@@ -1,4 +1,4 @@
-"""A stub knows whether it is called on its client's loop, without asking the system each time."""
+"""A stub knows whether it is called on its client's loop."""
 
 from __future__ import annotations
 
@@ -12,22 +12,14 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, RpcError
-from rpcfw._core.speedups import choice
 from rpcfw.testing import Simulation, simulate
 from tests.support.contract import Contract, Service
 from tests.support.harness import Harness
 
 ROOT = Path(__file__).parents[3]
 NAMED = 100
-"""So many calls of a stub ask for the loop."""
+"""So many calls of a stub take the slow path."""
 pytestmark = pytest.mark.both_loops
-
-
-@pytest.fixture(autouse=True)
-def asking_is_dear(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Force the Python 3.11 behavior in the pure-Python core. The compiled core fixes it at build time."""
-    if choice.calls is None:
-        monkeypatch.setattr("rpcfw._protocols.calls.stub.ASKS_SYSTEM", True)
 
 
 async def used(tcp_harness: Harness) -> Contract:
@@ -52,19 +44,6 @@ def in_thread(run: Callable[[], object]) -> BaseException | None:
     thread.start()
     thread.join()
     return caught[0] if caught else None
-
-
-async def test_calls_do_not_ask_for_the_loop(tcp_harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    stub = await used(tcp_harness)
-
-    def ask() -> None:
-        raise AssertionError("a call asked")
-
-    monkeypatch.setattr("rpcfw._protocols.calls.stub.get_running_loop", ask)
-    monkeypatch.setattr("rpcfw._client.client.asyncio.get_running_loop", ask)
-    calls = [stub.nothing() for _ in range(3)]
-    monkeypatch.undo()
-    await asyncio.gather(*calls)
 
 
 async def test_a_thread_is_rejected_while_the_loop_runs(tcp_harness: Harness) -> None:
@@ -109,10 +88,8 @@ def test_loops_of_one_thread_are_distinguished_and_a_stopped_loop_runs_nothing()
 
 FORKED = """
 import asyncio, os
-import rpcfw, rpcfw._protocols.calls.stub
+import rpcfw
 from tests.support.contract import Contract, Service
-
-rpcfw._protocols.calls.stub.ASKS_SYSTEM |= rpcfw._core.speedups.choice.calls is None
 
 async def main():
     async with rpcfw.serve(Service()) as server, rpcfw.connect(server.endpoint) as client:

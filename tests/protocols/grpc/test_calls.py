@@ -35,11 +35,6 @@ async def call_every_kind(stub):
     await stub.note(LARGE)
 
 
-def eager_tasks(loop, coroutine, **options):
-    """Start a task immediately, if this version of Python supports that."""
-    return getattr(asyncio, "eager_task_factory", lazy_tasks)(loop, coroutine, **options)
-
-
 def lazy_tasks(loop, coroutine, **options):
     return asyncio.Task(coroutine, loop=loop, **options)
 
@@ -57,7 +52,7 @@ async def test_every_kind_of_call_works(listen, tmp_path_factory):
 
 @virtual_time
 async def test_every_kind_of_call_works_with_eager_tasks_and_compression():
-    asyncio.get_running_loop().set_task_factory(eager_tasks)
+    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
     async with served() as setup:
         await call_every_kind(setup.connect("&compression=gzip"))
         await setup.lab.event_log.until("note")

@@ -254,7 +254,7 @@ async def test_calls_that_outlast_the_grace_period_receive_unavailable():
 
 @virtual_time
 async def test_a_call_that_is_cancelled_before_its_task_starts_is_answered(monkeypatch):
-    # Python 3.14 would start the task eagerly.
+    # Otherwise the task would start eagerly.
     monkeypatch.setattr(dispatcher, "task_starter", functools.partial(dispatcher.task_starter, late=True))
 
     class Closing(Http):

@@ -149,7 +149,7 @@ class Run:
         for _ in range(10):
             try:
                 await client.stub(StoreService).write("ex-master", "")
-            except (rpcfw.RpcError, NotCommitted):
+            except rpcfw.RpcError, NotCommitted:
                 await asyncio.sleep(0.1)
             else:
                 self.outcome.by_ex_masters += 1

@@ -99,7 +99,7 @@ async def scenario(simulation):
             replies[number] = True
         except tx.Aborted:
             replies[number] = False
-        except (rpcfw.RpcError, tx.AlreadyStarted, tx.OutcomeUnknown):
+        except rpcfw.RpcError, tx.AlreadyStarted, tx.OutcomeUnknown:
             pass  # either outcome is possible
 
     for name in HOSTS:

@@ -165,7 +165,7 @@ def member_schemas(union: Schema) -> list[Schema]:
 
 def field_schemas(record: Schema) -> dict[str, Schema]:
     """Return the fields in the core schema of a model, a TypedDict, a dataclass or a NamedTuple, by name."""
-    fields = record["arguments_schema" if record["type"] == "arguments" else "fields"]
+    fields = record["fields"]
     return fields if isinstance(fields, dict) else {field["name"]: field for field in fields}
 
 

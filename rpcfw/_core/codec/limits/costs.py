@@ -32,7 +32,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from rpcfw._core.codec.limits.fail_fast import fails_fast
-from rpcfw._core.hints.pydantic_versions import extra_annotation
 from rpcfw._core.hints.shape import REQUIRED, Field, Shape, class_kind_of
 from rpcfw._core.tree import (
     Anything,
@@ -390,7 +389,7 @@ def _unknown_field_bytes(node: Record) -> int:
     """Return the price of a field that a pydantic class does not declare."""
     if isinstance(node, PydanticClass) and node.shape.closed:
         return _ERROR_BYTES
-    if not isinstance(node, Model) or not extra_annotation(node.cls):
+    if not isinstance(node, Model) or not node.extra_annotation:
         return 0
     # An invalid scalar causes one error. Any other type, such as a model, can cause several.
     return _ERROR_BYTES if node.extra.declared in (str, int, float, bool) else _TYPED_EXTRA_BYTES

@@ -40,7 +40,7 @@ from rpcfw._core.codec.common.core_schemas import (
     nested_schemas,
 )
 from rpcfw._core.codec.common.functions import Convert
-from rpcfw._core.codec.common.validators import build_validator, keeping_names
+from rpcfw._core.codec.common.validators import build_validator
 from rpcfw._core.hints.shape import is_pydantic_dataclass
 from rpcfw._core.tree import Node, per_node
 
@@ -49,15 +49,14 @@ if TYPE_CHECKING:
     from pydantic_core import SchemaValidator
 
 _COLLECTIONS = ("list", "tuple", "set", "frozenset", "dict")
-# Before pydantic 2.14, a named tuple is a "call" of its class, and its fields are the "arguments".
-_ITERATED = ("list", "tuple", "set", "frozenset", "named-tuple", "call")
+_ITERATED = ("list", "tuple", "set", "frozenset", "named-tuple")
 _WRAPPERS = ("definitions", "default", "function-after")
 """The types that pass their input to an inner schema unchanged."""
 _NOT_MAPS = ("none", "bool", "int", "float", "str", "bytes", "literal", "list", "tuple")
 """The types that never accept a dict, so they cannot compete with the models in a union."""
 _ANY_MEMBER = "any"
 """The label of the fallback for a value without a known tag, which tries all members of the union."""
-_RECORDS = ("model-fields", "dataclass-args", "typed-dict", "named-tuple", "arguments")
+_RECORDS = ("model-fields", "dataclass-args", "typed-dict", "named-tuple")
 """The types that have fields."""
 _REJECTING_MISSING = (
     *_COLLECTIONS,
@@ -94,7 +93,7 @@ def fails_fast(node: Node) -> bool:
     """Return whether the copy of a type's validator limits the errors of all parts of the type."""
     try:
         return _copy_of(node).limits_all_errors
-    except (RuntimeError, TypeError):  # pydantic cannot build the model yet
+    except RuntimeError, TypeError:  # pydantic cannot build the model yet
         return False
 
 
@@ -102,7 +101,7 @@ def copies_json(node: Node) -> bool:
     """Return whether the error for each missing field holds a copy of its JSON object, even with `json_validator`."""
     try:
         return not _copy_of(node).is_copyable
-    except (RuntimeError, TypeError):  # pydantic cannot build the model yet
+    except RuntimeError, TypeError:  # pydantic cannot build the model yet
         return True
 
 
@@ -113,7 +112,7 @@ def _copy_of(node: Node) -> _SchemaCopy:
 
 def python_validator(node: Node) -> Callable[..., Any]:
     """Return a replacement for the `validate_python` method of a type's pydantic validator."""
-    return keeping_names(_copy_of(node).build().validate_python)
+    return _copy_of(node).build().validate_python
 
 
 def guarded_validator(node: Node, guard: Convert, *, reads_dicts: bool) -> Callable[..., Any] | None:
@@ -126,7 +125,7 @@ def guarded_validator(node: Node, guard: Convert, *, reads_dicts: bool) -> Calla
     # If a model has its own `__init__`, pydantic passes a dict to that method, which runs the original validator
     # without the guard. Such a model makes `limits_all_errors` false.
     is_guarded = copy.limits_all_errors if reads_dicts else copy.is_copyable
-    return keeping_names(copy.build().validate_python) if is_guarded else None
+    return copy.build().validate_python if is_guarded else None
 
 
 def adapter_validator(adapter: TypeAdapter[Any]) -> Convert:

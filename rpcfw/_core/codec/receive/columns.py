@@ -97,7 +97,7 @@ def _replace(row: object, name: str) -> None:
     value = vars(row)[name]
     try:
         data = msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=_pack)
-    except (TypeError, NotImplementedError):  # it may be an SQL expression
+    except TypeError, NotImplementedError:  # it may be an SQL expression
         return
     session = orm.object_session(row)
     assert session is not None

@@ -182,7 +182,7 @@ def _matches(data: object, default: object) -> bool:
         lacks_only_unset = all(map(is_marked, default.keys() - data.keys()))
         return lacks_only_unset and all(key in default and _matches(data[key], default[key]) for key in data)
     if isinstance(data, list) and isinstance(default, list):
-        return len(data) == len(default) and all(map(_matches, data, default))
+        return len(data) == len(default) and all(map(_matches, data, default, strict=False))
     return data is default or bool(data == default)
 
 
@@ -202,7 +202,7 @@ def _comparable(data: object, default: object) -> object:
         if isinstance(default, set | frozenset):
             return sorted((_comparable(item, next(iter(default), None)) for item in data), key=repr)
         if isinstance(default, list | tuple) and len(default) == len(data):
-            return list(map(_comparable, data, default))
+            return list(map(_comparable, data, default, strict=False))
         return [_comparable(item, None) for item in data]
     if isinstance(data, datetime.timedelta):  # from protobuf; msgpack has it as text
         return msgspec.to_builtins(data)

@@ -194,7 +194,7 @@ def explain_conversion(
     if not isinstance(error, PlacedError):
         try:
             packed = msgspec.msgpack.encode(data, enc_hook=skip_known)
-        except (NotImplementedError, OverflowError, RecursionError, TypeError, ValueError):
+        except NotImplementedError, OverflowError, RecursionError, TypeError, ValueError:
             packed = b""
         error = _placed(explain_decoding(error, packed, lambda part: convert(decode_untyped(part)), node))
     return error.without_value() if has_secrets else error
@@ -307,7 +307,7 @@ def _locate(path: str, data: Buffer, decode: Convert) -> tuple[str, str]:
             key = name or (int(index) if index != _ANY_KEY else _invalid_key(value, message, path, decode))
             exact += f".{name}" if name else f"[{key!r}]"
             value = value[key]
-    except (msgspec.MsgspecError, AttributeError, LookupError, TypeError, ValueError, RecursionError):
+    except msgspec.MsgspecError, AttributeError, LookupError, TypeError, ValueError, RecursionError:
         return path, ""
     return exact.removeprefix("."), f": {shown(value)}"
 

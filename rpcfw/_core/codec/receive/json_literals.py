@@ -149,7 +149,7 @@ class Literals:
         keeps_digits = self._has_decimals or len(data) <= MAX_REWRITTEN_BYTES
         try:
             document = msgspec.json.Decoder(float_hook=msgspec.Raw if keeps_digits else None).decode(data)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return data
         return msgspec.json.encode(self._rewrite(document))
 

@@ -37,7 +37,6 @@ from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
 from rpcfw._core.codec.common.instances import blank
 from rpcfw._core.codec.common.marks import PREFIX, without_marks
 from rpcfw._core.codec.common.requests import in_request
-from rpcfw._core.codec.common.validators import keeping_names
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.limits.fail_fast import fails_fast, json_validator, python_validator
 from rpcfw._core.codec.limits.protobuf import count_message
@@ -197,7 +196,7 @@ def _validator_after_unions(node: Node) -> Convert:
 
 @per_node
 def _dataclass_validator(node: Node) -> Callable[..., object]:
-    return keeping_names(node.cls.__pydantic_validator__.validate_python)
+    return node.cls.__pydantic_validator__.validate_python
 
 
 def pydantic_reads_json(node: Node) -> bool:

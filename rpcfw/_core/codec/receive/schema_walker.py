@@ -110,8 +110,6 @@ class SchemaWalker:
 
 def item_schemas(schema: Schema) -> list[Schema]:
     """Return the schema of each position of a sequence. The last one also applies to all further items."""
-    if schema["type"] == "call":  # a named tuple before pydantic 2.14
-        return [field["schema"] for field in field_schemas(schema["arguments_schema"]).values()]
     if schema["type"] == "named-tuple":
         return [field["schema"] for field in schema["fields"]]
     items = schema.get("items_schema", ANY) if schema["type"] in _SEQUENCES else []

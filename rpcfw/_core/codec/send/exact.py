@@ -92,7 +92,7 @@ def _is_exact(expected: Expected, value: Any) -> bool:
                 return False
         return True
     if kind == POSITIONS:
-        return len(value) == len(details) and all(map(_is_exact, details, value))
+        return len(value) == len(details) and all(map(_is_exact, details, value, strict=False))
     if kind == KEYS:
         for key, part in value.items():  # noqa: SIM110  # a generator is slower
             if key not in details or not _is_exact(details[key], part):
@@ -126,10 +126,12 @@ def _are_flat_and_exact(expected: Expected, values: list[Any]) -> bool:
             if cls is not list and cls.__getitem__ is not tuple.__getitem__:
                 return False
             columns = (map(operator.itemgetter(place), values) for place in range(len(details)))
-            return set(map(len, values)) == {len(details)} and all(map(_pass_by_class, details, columns))
+            return set(map(len, values)) == {len(details)} and all(
+                map(_pass_by_class, details, columns, strict=False)
+            )
         rows = map(cls.values, values) if kind == VALUES else values
         return _pass_by_class(details, itertools.chain.from_iterable(rows))
-    except (IndexError, RuntimeError):  # another thread has resized a row
+    except IndexError, RuntimeError:  # another thread has resized a row
         return False
 
 
@@ -149,7 +151,7 @@ def _has_exact_attributes(attributes: list[tuple[str, Expected]], value: object)
     for name, expected in attributes:
         try:
             part = getattr(value, name)
-        except (AttributeError, KeyError):  # the field is not set; a descriptor may raise either
+        except AttributeError, KeyError:  # the field is not set; a descriptor may raise either
             continue
         if not _is_exact(expected, part):
             return False
@@ -160,7 +162,7 @@ def _has_exact_slots(slots: list[tuple[Any, Expected]], value: object) -> bool:
     for slot, expected in slots:
         try:
             part = slot.__get__(value)
-        except (AttributeError, TypeError):  # the slot is empty, or the class lacks it
+        except AttributeError, TypeError:  # the slot is empty, or the class lacks it
             return False
         if not _is_exact(expected, part):
             return False

@@ -63,7 +63,7 @@ def as_number(cls: type, value: object) -> object:
     try:
         number = value if type(value) in _STANDARD_NUMBERS else _unwrapped(value)
         return cls(number) if _fits(cls, number) else value
-    except (ArithmeticError, TypeError, ValueError):
+    except ArithmeticError, TypeError, ValueError:
         return value
 
 

@@ -58,7 +58,7 @@ def rows_converter(node: Items) -> Convert:
         if len(classes) == 1 and (attempt := attempt_for(*classes)):
             try:
                 return attempt(rows)
-            except (ValueError, TypeError, AttributeError):
+            except ValueError, TypeError, AttributeError:
                 pass  # `conform` converts the rows one by one instead, and reports the error
         return rows
 
@@ -93,7 +93,7 @@ def page_converter(node: Node) -> Convert:
                 return page
         try:
             return validate(fields)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return page  # `conform` reports the error
 
     return convert_page

@@ -129,7 +129,7 @@ def nesting_fields(cls: type) -> frozenset[str]:
         names = {
             each.attribute for each in node.fields if each.node.holds(Record) or each.node.holds(Anything)
         }
-    except (TypeError, UnresolvedAnnotation):  # an undeclared class may have types that rpcfw cannot read
+    except TypeError, UnresolvedAnnotation:  # an undeclared class may have types that rpcfw cannot read
         return frozenset(getattr(cls, "__struct_fields__", None) or getattr(cls, "__dataclass_fields__", ()))
     if isinstance(node, PydanticClass):
         names -= {name for name, info in node.cls.__pydantic_fields__.items() if info.exclude}

@@ -109,7 +109,7 @@ def hides_fields(cls: type) -> bool:
     try:
         nodes = _pydantic_bases(cls)
         return any(node.holds(runs_serializers) or node.holds(has_excluded_fields) for node in nodes)
-    except (TypeError, UnresolvedAnnotation):  # such as one with `exclude`, which cannot be a declared type
+    except TypeError, UnresolvedAnnotation:  # such as one with `exclude`, which cannot be a declared type
         return True
 
 
@@ -118,7 +118,7 @@ def _has_serializers(cls: type) -> bool:
     """Return whether a class is a pydantic dataclass with serializers, or inherits from one."""
     try:
         return hides_fields(cls) and any(node.holds(has_serializers) for node in _pydantic_bases(cls))
-    except (TypeError, UnresolvedAnnotation):  # pydantic's output could lack an excluded field
+    except TypeError, UnresolvedAnnotation:  # pydantic's output could lack an excluded field
         return False
 
 
@@ -150,7 +150,7 @@ def pydantic_class_of(cls: type) -> Any:
 def _dumper_of(cls: Any) -> Convert:
     try:
         return Reducer(names_members=False).always(node_of(cls))
-    except (TypeError, UnresolvedAnnotation):  # the class cannot be a declared type
+    except TypeError, UnresolvedAnnotation:  # the class cannot be a declared type
         mode = "json" if _has_json_serializer(cls.__pydantic_core_schema__) else "python"
         return functools.partial(dump, cls.__pydantic_serializer__, mode=mode)
 

@@ -121,7 +121,7 @@ def is_default(value: object, default: object) -> bool:
         return True
     # A handler that forwards its arguments has received a default such as `()` as a list.
     if isinstance(value, list | tuple) and isinstance(default, list | tuple):
-        return len(value) == len(default) and all(map(is_default, value, default))
+        return len(value) == len(default) and all(map(is_default, value, default, strict=False))
     try:
         return (value == default) is True  # comparing arrays does not return a bool
     except Exception:  # for example, a class that contains an array, or whose `__eq__` expects its own type

@@ -69,7 +69,7 @@ class GetCall(GrpcCall, eq=False):
             data = query["message"].encode("latin-1")
             if query.get("base64") == "1":
                 data = base64.b64decode(data + b"=" * (-len(data) % 4), b"-_", validate=True)
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise HttpError(400, "pass the request as message=, percent-encoded or with base64=1") from None
         GrpcCall.on_body(self, data)
 

@@ -59,7 +59,7 @@ def invalid_fields(
     except json.JSONDecodeError as problem:
         entry = {"type": "json_invalid", "loc": ["body", problem.pos], "msg": "JSON decode error"}
         return [{**entry, "input": {}, "ctx": {"error": problem.msg}}]
-    except (ValueError, RecursionError):  # the decoder's own error describes this
+    except ValueError, RecursionError:  # the decoder's own error describes this
         pass
     for each in inputs:
         with contextlib.suppress(Exception):  # pydantic does not support all types

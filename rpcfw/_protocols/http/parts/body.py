@@ -132,6 +132,6 @@ def object_members(data: bytes | str | msgspec.Raw, is_msgpack: bool) -> dict[st
     decoder: Any = _MSGPACK_OBJECT if is_msgpack else _JSON_OBJECT
     try:
         members: dict[str, msgspec.Raw] = decoder.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
     return members

@@ -181,5 +181,5 @@ def _temporal_value(text: str, classes: Sequence[type]) -> object:
     union = functools.reduce(operator.or_, classes)
     try:
         return adapter_of(node_of(union)).validate_python(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return text  # the decoder reports the error

@@ -165,12 +165,6 @@ class _Generator(GenerateJsonSchema):
     def int_schema(self, schema: Any) -> JsonSchemaValue:
         return {**super().int_schema(schema), "format": "int64"}
 
-    def decimal_schema(self, schema: Any) -> JsonSchemaValue:
-        described = super().decimal_schema(schema)
-        for form in described.get("anyOf", [described]):
-            form.pop("pattern", None)  # before pydantic 2.14, it rejects exponents, as in -1E+30
-        return described
-
     def enum_schema(self, schema: Any) -> JsonSchemaValue:
         described = super().enum_schema(schema)
         if issubclass(schema["cls"], enum.Flag):  # members can be combined

@@ -71,7 +71,7 @@ def checked_schemes(given: Mapping[str, Mapping[str, Any]]) -> dict[str, Json]:
     """Return a copy of the schemes that an application declares. Raises TypeError or ValueError if one is invalid."""
     try:
         schemes: dict[str, Json] = json.loads(json.dumps({name: {**given[name]} for name in given}))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise TypeError(f"security_schemes must be JSON data such as {_EXAMPLE}, got {given!r}") from None
     for name, scheme in schemes.items():
         where = f"security_schemes[{name!r}]"

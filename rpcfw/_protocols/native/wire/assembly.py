@@ -110,7 +110,7 @@ class Assemblies:
                 may_part=may_part and total >= LARGE_BYTES,
                 of_arguments=self._of_arguments,
             )
-        except (MemoryError, OSError):  # the message is discarded and its call rejected
+        except MemoryError, OSError:  # the message is discarded and its call rejected
             if preallocate:
                 self._early.give(total)
         assembly = self.by_stream[stream] = Assembly(total, body)

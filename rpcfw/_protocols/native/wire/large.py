@@ -157,7 +157,7 @@ def binary_start(first: bytes, size: int) -> int:
             try:
                 # The match could be a coincidence. Replace it with nil (0xC0), and check that nil is the last value.
                 value = msgpack.unpackb(first[:at] + b"\xc0", object_pairs_hook=_Map)
-            except (ValueError, RecursionError, msgpack.UnpackException):
+            except ValueError, RecursionError, msgpack.UnpackException:
                 return 0
             if type(value) is _Map:
                 value = value[-1][1]

@@ -305,7 +305,7 @@ def _play_seeds(item: pytest.Function, test: Callable[..., Any], arguments: Mapp
         for number, seed in enumerate(seeds):
             try:
                 _play(item, test, arguments, seed)
-            except (pytest.skip.Exception, KeyboardInterrupt):
+            except pytest.skip.Exception, KeyboardInterrupt:
                 raise
             except BaseException as error:
                 error.add_note(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import gc
-import sys
 import weakref
 from collections.abc import AsyncIterator
 from typing import Any
@@ -366,14 +365,12 @@ async def test_a_call_cancelled_in_transit_does_not_run_if_it_arrives_after_a_si
     given_up = frame(RESET, 0, 0, 1, int(Code.DEADLINE_EXCEEDED))
     raw_client.say(request(GET, 1, extra=100), given_up)
     await turn(5)
-    assert begun == ([] if silent_s or sys.version_info < (3, 12) else [7])  # it began as soon as it came
+    assert begun == ([] if silent_s else [7])  # it began as soon as it came
     raw_client.heard()
     raw_client.say(request(GET, 2))
     assert [kind for kind, *_ in await raw_client.answers()] == [REPLY]
     raw_client.say(request(GET, 3))
-    assert sys.version_info < (3, 12) or [kind for kind, *_ in raw_client.heard()] == [
-        REPLY
-    ]  # and at once again
+    assert [kind for kind, *_ in raw_client.heard()] == [REPLY]  # and at once again
     await turn(5)
     await raw_client.leave()
 

@@ -1,4 +1,4 @@
-"""The behaviour that needs extra work before pydantic 2.14. `make test-lowest` runs it with such a version."""
+"""Aliases inside wrap validators, named tuples inside models, and typed extra fields."""
 
 from collections.abc import Sequence
 from types import SimpleNamespace
@@ -10,8 +10,6 @@ from pydantic import BaseModel, Field
 
 import rpcfw
 from rpcfw._core.codec import json_encoder, plan_of
-from rpcfw._core.codec.limits.fail_fast import python_validator
-from rpcfw._core.hints.pydantic_versions import is_pydantic_before
 from rpcfw._core.tree import node_of
 
 
@@ -78,7 +76,7 @@ def test_a_model_in_a_named_tuple_loses_the_fields_of_its_subclass():
     assert b"SECRET" not in json_encoder(Booking)(booking)
 
 
-def test_the_serializer_of_a_field_of_a_named_tuple_runs_or_is_rejected():
+def test_the_serializer_of_a_field_of_a_named_tuple_runs():
     class Card(NamedTuple):
         number: Annotated[str, pydantic.PlainSerializer(lambda _: "masked")]
 
@@ -90,12 +88,8 @@ def test_the_serializer_of_a_field_of_a_named_tuple_runs_or_is_rejected():
 
     wallet = Wallet(card=Card("SECRET"))
     assert b"SECRET" not in plan_of(Wallet).encode(wallet)
-    if is_pydantic_before(2, 14):
-        with pytest.raises(rpcfw.InterfaceError, match="upgrade pydantic, or use a dataclass"):
-            rpcfw.service(Wallets)
-    else:
-        rpcfw.service(Wallets)
-        assert b"SECRET" not in json_encoder(Wallet)(wallet)
+    rpcfw.service(Wallets)
+    assert b"SECRET" not in json_encoder(Wallet)(wallet)
 
 
 def test_the_type_of_extra_fields_may_be_inherited_and_name_a_local_class():
@@ -107,9 +101,3 @@ def test_the_type_of_extra_fields_may_be_inherited_and_name_a_local_class():
     class Derived(Open): ...
 
     assert node_of(Derived).extra.cls is Local
-
-
-def test_copying_a_validator_leaves_the_class_unchanged():
-    model = pydantic.create_model("Numbers", items=list[int])
-    python_validator(node_of(model))
-    assert model.__pydantic_complete__ is True
