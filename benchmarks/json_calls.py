@@ -207,9 +207,6 @@ class DjangoBolt(JsonProgram):
     packages = ("django-bolt", "django", "msgspec", "uvloop")
     setting = "runbolt with one process, msgspec Structs, no logging, compression, middleware or response validation"
 
-    async def start(self) -> tuple[int, int]:
-        return await super().start()
-
 
 class BlackSheep(JsonProgram):
     """BlackSheep on granian, which serves from Rust."""

@@ -6,12 +6,12 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
-from typing import Any, TypeAlias
+from typing import Any
 
 import rpcfw
 from rpcfw.raft import JournalDamaged
 
-Start: TypeAlias = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+type Start = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 """A function that starts a coroutine as a background task."""
 
 _REASONS = (OSError, ValueError, rpcfw.RpcError, JournalDamaged)

@@ -7,7 +7,7 @@ import functools
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from typing import Any, TypeVar
+from typing import Any
 from uuid import NAMESPACE_OID, UUID, uuid5
 
 import pydantic
@@ -21,7 +21,6 @@ REQUEST_ORDERS = 3_250
 
 _STATUSES = ("placed", "packed", "shipped", "delivered")
 _FIRST_ORDER_AT = datetime(2025, 1, 1, tzinfo=UTC)
-_OrderT = TypeVar("_OrderT")
 
 
 class Customer(pydantic.BaseModel):
@@ -142,9 +141,9 @@ def order_fields(number: int) -> dict[str, Any]:
     }
 
 
-def _build(
-    order_type: Callable[..., _OrderT], customer_type: Callable[..., object], count: int
-) -> list[_OrderT]:
+def _build[OrderT](
+    order_type: Callable[..., OrderT], customer_type: Callable[..., object], count: int
+) -> list[OrderT]:
     orders = []
     for number in range(count):
         fields = order_fields(number)

@@ -18,7 +18,7 @@ class Listener(Protocol):
 class Member(rpcfw.Remote):
     """One user in one room. The user leaves when the reference is released."""
 
-    def __init__(self, name: str, listener: Listener, members: list["Member"]) -> None:
+    def __init__(self, name: str, listener: Listener, members: list[Member]) -> None:
         self._name, self._listener, self._members = name, listener, members
 
     async def say(self, text: str) -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Table, select, text
 from sqlalchemy.exc import IntegrityError
@@ -11,8 +11,6 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from examples.conduit.messages import Article, Comment, Profile
 from examples.conduit.tables import ArticleRow, Base, CommentRow, UserRow, follows
 from rpcfw import Call, Code, Depends, RpcError
-
-Row = TypeVar("Row", bound=Base)
 
 
 @dataclass
@@ -24,12 +22,12 @@ class Service:
 class Store(AsyncSession):
     caller = 0
 
-    async def find(self, table: type[Row], **columns: Any) -> Row:
+    async def find[Row: Base](self, table: type[Row], **columns: Any) -> Row:
         if (row := await self.scalar(select(table).filter_by(**columns))) is None:
             raise RpcError(Code.NOT_FOUND, f"{table.__name__.removesuffix('Row').lower()} not found")
         return row
 
-    async def save(self, row: Row, **changes: Any) -> Row:
+    async def save[Row: Base](self, row: Row, **changes: Any) -> Row:
         for name, value in changes.items():
             setattr(row, name, value)
         self.add(row)

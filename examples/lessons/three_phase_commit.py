@@ -19,7 +19,7 @@ State = Literal["ready", "pre-committed", "committed", "aborted"]
 class Bank:
     """A participant that always votes yes. A real one also locks its data, and writes its state to disk."""
 
-    peer: "Bank"
+    peer: Bank
 
     def __init__(self, name: str) -> None:
         self.name = name

@@ -7,13 +7,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 import rpcfw
 from examples.transactions.database import Database, Tables, Xid
 from examples.transactions.redo import Locked, Redo, in_doubt
-
-T = TypeVar("T")
 
 LOCK = "xa"
 """The lock shared by all branches. It is also the scheme's name, and so the prefix of its gids."""
@@ -27,7 +24,7 @@ class EmulatedResourceManager:
     def __init__(self, database: Database) -> None:
         self._database = database
 
-    async def prepare(self, xid: Xid, work: Callable[[Tables], T]) -> T:
+    async def prepare[T](self, xid: Xid, work: Callable[[Tables], T]) -> T:
         """See `ResourceManager`."""
 
         def write(tables: Tables) -> T:

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from examples.transactions.contract import Epoch, EpochOver
 from examples.transactions.database import Database, Held, ServerDatabase, Tables
-
-T = TypeVar("T")
 
 TABLE = "CREATE TABLE IF NOT EXISTS coordinators (log VARCHAR(100) PRIMARY KEY, epoch BIGINT NOT NULL)"
 
@@ -44,7 +42,7 @@ class Fenced:
         self._database = database
         self._epoch = epoch
 
-    async def transact(self, work: Callable[[Tables], T]) -> T:
+    async def transact[T](self, work: Callable[[Tables], T]) -> T:
         """See `Database.transact`. Raises EpochOver."""
 
         def fenced(tables: Tables) -> T:

@@ -16,7 +16,7 @@ import inspect
 import types
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 import rpcfw
 from examples.transactions.contract import Branches, Coordinator, Epoch, Refused
@@ -25,8 +25,6 @@ from examples.transactions.fence import Fenced, check
 from examples.transactions.guard import Closed, Guard
 from examples.transactions.scheme import BRANCH, CALL, GID, PARTIAL, UNCHANGED, Action, Resource, Scheme, bind
 from rpcfw.crash_points import crash_point
-
-T = TypeVar("T")
 
 
 @dataclasses.dataclass(slots=True)
@@ -60,7 +58,7 @@ class BranchDatabase:
     def __init__(self, database: Database, name: str = "", coordinator: Coordinator | None = None) -> None:
         self.resource = Resource(database, name=name, coordinator=coordinator)
 
-    async def transact(self, work: Callable[[Tables], T]) -> T:
+    async def transact[T](self, work: Callable[[Tables], T]) -> T:
         """See `Database.transact`."""
         run = _running.get()
         if (run is None or run.action.name == CALL) and _called() is None:

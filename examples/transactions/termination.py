@@ -15,7 +15,7 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import rpcfw
 from examples.transactions import peers, redo
@@ -27,7 +27,6 @@ from rpcfw.crash_points import crash_point
 
 LOOK_S, IDLE_LOOK_S = 1.0, 5.0
 """Intervals between checks for in-doubt transactions: normally, and while none are known."""
-T = TypeVar("T")
 _logger = logging.getLogger("examples.transactions")
 
 
@@ -191,7 +190,7 @@ class Termination(Peers):
         self._operational.forget(gid)
 
 
-async def _reach(call: Callable[[], Awaitable[T]]) -> T | None:
+async def _reach[T](call: Callable[[], Awaitable[T]]) -> T | None:
     """Retry a call until it succeeds. Return None if the server is presumed dead."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(DEAD_S):

@@ -37,8 +37,6 @@ def new(name: str, parent: Path) -> None:
 _CONTRACT = '''\
 """The service interface. The server and its clients both import this module."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncIterator
 from typing import Protocol
@@ -79,8 +77,6 @@ class $Service(Protocol):
 _SERVER = '''\
 """The implementation. Serve it with: rpcfw run server.py"""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from contract import Greeting, $Service, UnknownLanguage
@@ -101,8 +97,6 @@ class ${Service}Server($Service):
 
 _CLIENT = '''\
 """An example client. Start the server, then run: python client.py"""
-
-from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -134,8 +128,6 @@ if __name__ == "__main__":
 
 _TESTS = '''\
 """Tests run the real server and a real client in one process."""
-
-from __future__ import annotations
 
 import asyncio
 

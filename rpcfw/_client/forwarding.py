@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from rpcfw._core.call import Call
 from rpcfw.errors import Code, RpcError
@@ -12,7 +12,6 @@ from rpcfw.errors import Code, RpcError
 if TYPE_CHECKING:
     from rpcfw._server.references.proxies import Proxy
 
-T = TypeVar("T")
 _END = object()
 
 
@@ -30,7 +29,7 @@ async def forward(call: Call, proxy: Proxy) -> Any:
     return await _run_on(there, lambda: proxy._call(method, arguments))
 
 
-async def _run_on(loop: asyncio.AbstractEventLoop, make: Callable[[], Awaitable[T]]) -> T:
+async def _run_on[T](loop: asyncio.AbstractEventLoop, make: Callable[[], Awaitable[T]]) -> T:
     """Await `make()` on the given event loop."""
 
     async def run() -> T:

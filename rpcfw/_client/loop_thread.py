@@ -11,7 +11,7 @@ import threading
 import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
-from typing import Any, TypeVar
+from typing import Any
 
 from rpcfw._client.thread_calls import ThreadCall, start_in_loop
 from rpcfw._core.runtime.greenlets import isolate_greenlet
@@ -19,8 +19,7 @@ from rpcfw._core.runtime.running_loop import work_for
 from rpcfw._core.runtime.thread_loops import LoopFactory, new_client_loop, new_loop
 from rpcfw.errors import Code, Origin, RpcError
 
-T = TypeVar("T")
-Work = Callable[[], Coroutine[Any, Any, T]]
+type Work[T] = Callable[[], Coroutine[Any, Any, T]]
 """A function that creates a coroutine. It is only called if the coroutine can run."""
 
 _CANCEL_WAIT_S = 5.0
@@ -50,11 +49,11 @@ class LoopThread:
 
     # Running coroutines
 
-    def run(self, make: Work[T]) -> T:
+    def run[T](self, make: Work[T]) -> T:
         """Run a coroutine and return its result. Ctrl-C cancels it."""
         return self.wait(self.schedule(make))
 
-    def schedule(
+    def schedule[T](
         self, make: Work[T], on_end: Callable[[object], None] | None = None
     ) -> Future[T] | ThreadCall[T]:
         """Schedule a coroutine for which only the calling thread will `wait`. This is cheaper than `start`.
@@ -74,7 +73,7 @@ class LoopThread:
                 future.add_done_callback(on_end)
             return future
 
-    def start(self, make: Work[T]) -> Future[T]:
+    def start[T](self, make: Work[T]) -> Future[T]:
         """Schedule a coroutine, and return a future that any thread can pass to `result`."""
         self._check_process()
         with self._lock:  # prevents a race with `close`
@@ -82,7 +81,7 @@ class LoopThread:
             self._must_keep_order = True
             return start_in_loop(make(), loop)
 
-    def result(self, future: Future[T]) -> T:
+    def result[T](self, future: Future[T]) -> T:
         """Wait for a future from `start`, unless the thread that would finish it no longer runs."""
         if (self._is_finalizing() or self._is_inherited()) and not future.done():
             message = (
@@ -94,7 +93,7 @@ class LoopThread:
         finally:
             del future  # break the reference cycle, as in `wait`
 
-    def wait(self, future: Future[T] | ThreadCall[T]) -> T:
+    def wait[T](self, future: Future[T] | ThreadCall[T]) -> T:
         """Return the result of a call, or cancel the call if the wait is interrupted."""
         try:
             return future.result()

@@ -11,14 +11,12 @@ import concurrent.futures
 import contextlib
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from rpcfw._core.runtime.tasks import task_starter
 
-T = TypeVar("T")
 
-
-class ThreadCall(Generic[T]):
+class ThreadCall[T]:
     """A coroutine that has been scheduled on the event loop of another thread.
 
     `asyncio.run_coroutine_threadsafe` does the same with two chained futures, a condition variable and two more loop
@@ -105,7 +103,7 @@ class ThreadCall(Generic[T]):
             del self  # break the cycle: this object -> error -> traceback -> this frame
 
 
-def start_in_loop(
+def start_in_loop[T](
     coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop
 ) -> concurrent.futures.Future[T]:
     """Do the work of `asyncio.run_coroutine_threadsafe`, but return a future that lets go of its finished task."""
@@ -121,7 +119,7 @@ class _FutureTask:
         self._loop = loop
         self._task: asyncio.Task[Any] | None = None
 
-    def start(self, coroutine: Coroutine[Any, Any, T], future: concurrent.futures.Future[T]) -> None:
+    def start[T](self, coroutine: Coroutine[Any, Any, T], future: concurrent.futures.Future[T]) -> None:
         try:
             self._task = self._loop.create_task(coroutine)
         except Exception as error:  # from a task factory
@@ -131,7 +129,7 @@ class _FutureTask:
         self._task.add_done_callback(lambda task: self._end(task, future))
         future.add_done_callback(self._on_future_done)
 
-    def _end(self, task: asyncio.Task[T], future: concurrent.futures.Future[T]) -> None:
+    def _end[T](self, task: asyncio.Task[T], future: concurrent.futures.Future[T]) -> None:
         self._task = None
         if task.cancelled():
             future.cancel()

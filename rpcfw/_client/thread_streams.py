@@ -111,7 +111,7 @@ class Feed:
         has_python_next = inspect.isfunction(getattr(type(self._items), "__next__", None))
         self.is_callers = not (in_thread or has_python_next or hasattr(items, "fileno"))
 
-    async def items(self) -> AsyncGenerator[Any, None]:
+    async def items(self) -> AsyncGenerator[Any]:
         """Yield the items of the sync iterable asynchronously, without blocking the event loop."""
         loop = asyncio.get_running_loop()
         if not self.is_callers:  # a daemon thread, so that a blocked read does not prevent exit
@@ -178,8 +178,8 @@ class _LentItems:
     Like a task, an async generator must not be freed by the caller: see `thread_calls`.
     """
 
-    def __init__(self, generator: AsyncGenerator[Any, None]) -> None:
-        self.generator: AsyncGenerator[Any, None] | None = generator
+    def __init__(self, generator: AsyncGenerator[Any]) -> None:
+        self.generator: AsyncGenerator[Any] | None = generator
 
     def __aiter__(self) -> Self:
         return self

@@ -48,7 +48,7 @@ class CallScope:
 
     def __init__(self, call: Call) -> None:
         self.call = call
-        self.exits: list[Exit | AsyncGenerator[Any, None]] = []
+        self.exits: list[Exit | AsyncGenerator[Any]] = []
 
     async def enter(self, manager: contextlib.AbstractAsyncContextManager[Any]) -> Any:
         """Enter a context manager until the call ends, and return its value."""
@@ -56,7 +56,7 @@ class CallScope:
         self.exits.append(manager.__aexit__)
         return value
 
-    async def start(self, generator: AsyncGenerator[Any, None]) -> Any:
+    async def start(self, generator: AsyncGenerator[Any]) -> Any:
         """Run a generator up to its `yield`, and return that value. This is faster than a context manager."""
         async for value in generator:
             self.exits.append(generator)
@@ -145,7 +145,7 @@ class CallScope:
                 raise
 
 
-async def scoped_items(scope: CallScope, start: Callable[[], Awaitable[Any]]) -> AsyncGenerator[Any, None]:
+async def scoped_items(scope: CallScope, start: Callable[[], Awaitable[Any]]) -> AsyncGenerator[Any]:
     """Yield the items of the stream that `start` returns, and close the scope after the stream."""
     async with scope, aclosing(await start()) as items:
         scope.check_items()

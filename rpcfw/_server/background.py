@@ -8,7 +8,7 @@ import functools
 import inspect
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, ParamSpec
+from typing import Any
 
 from rpcfw._core.call import background_metadata, detached, incoming_metadata, serving
 from rpcfw._core.interface import is_async
@@ -21,7 +21,6 @@ from rpcfw._server.offload import run_in_thread
 
 logger = get_logger("rpcfw")
 
-P = ParamSpec("P")
 
 _background_dispatcher: contextvars.ContextVar[Dispatcher | None] = contextvars.ContextVar(
     "rpcfw_work", default=None
@@ -117,7 +116,7 @@ class Background:
             logger.warning("%s was cancelled before it finished", task.get_name())
 
 
-def after_reply(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
+def after_reply[**P](function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
     """Call a function in the background once the current call has succeeded. If the call fails, it is not called.
 
     An async function runs in its own task, and any other function in a thread. The call's deadline and cancellation do

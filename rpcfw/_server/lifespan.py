@@ -12,11 +12,11 @@ import functools
 import inspect
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, TypeAlias
+from typing import Any
 
-LifespanSource: TypeAlias = AbstractAsyncContextManager[Any] | Callable[[], AbstractAsyncContextManager[Any]]
+type LifespanSource = AbstractAsyncContextManager[Any] | Callable[[], AbstractAsyncContextManager[Any]]
 """An async context manager, or a factory for one. The factory is called without arguments on the server's loop."""
-Lifespans: TypeAlias = LifespanSource | Sequence[LifespanSource] | None
+type Lifespans = LifespanSource | Sequence[LifespanSource] | None
 PATIENCE_S = 3.0
 """The minimum time in seconds allowed for lifespan shutdown, even if the server's grace period has expired."""
 _EXAMPLE = (

@@ -11,12 +11,9 @@ import collections
 import contextlib
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from rpcfw._core.runtime.exits import EXITS, ordinary
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Job:
@@ -112,7 +109,7 @@ class ThreadPool(ThreadPoolExecutor):
         """Whether every thread is running a job."""
         return len(self._runners) >= self._max_workers
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Submit work that is not a job. Until it has finished, runners give way to it after each job."""
         future = super().submit(fn, *args, **kwargs)
         self._submitted.add(future)

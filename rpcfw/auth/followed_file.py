@@ -10,7 +10,6 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from rpcfw._core.runtime.disk import current_stamp
 from rpcfw._core.text.logs import get_logger
@@ -18,7 +17,6 @@ from rpcfw._core.text.text_input import TextError, text_of
 
 logger = get_logger("rpcfw.auth")
 
-T = TypeVar("T")
 _CHECK_INTERVAL_S = 1.0
 """Minimum interval between checks for changes."""
 _REWRITE_S = 3.0
@@ -67,7 +65,7 @@ class FollowedText:
                 draft.replace(self._copy)
 
 
-class FollowedFile(Generic[T]):
+class FollowedFile[T]:
     """A file that is parsed again whenever it changes.
 
     Args:

@@ -8,7 +8,7 @@ import math
 import os
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from rpcfw._core.call import Call, outside_call
 from rpcfw._core.failures.public import PublicView, with_view
@@ -20,7 +20,6 @@ from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw.auth")
 
-T = TypeVar("T")
 ATTEMPTS: Final = 3
 ATTEMPT_S: Final = 10.0
 """The timeout, in seconds, for one attempt to fetch a token or keys."""
@@ -35,7 +34,7 @@ class _Failure(NamedTuple):
     reason: str
 
 
-class Refreshed(Generic[T]):
+class Refreshed[T]:
     """Fetches a token or verification keys on demand. Concurrent callers share a single fetch.
 
     Args:

@@ -7,11 +7,8 @@ the nodes do not change.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
 
 from rpcfw.balancer.policy import Node
-
-T = TypeVar("T")
 
 MAX_SEQUENCES = 16
 GENERATION = 4096
@@ -23,7 +20,7 @@ def weighted(nodes: Sequence[Node]) -> Sequence[Node]:
     return nodes if len(found) in (0, len(nodes)) else found
 
 
-class Derived(Generic[T]):
+class Derived[T]:
     """Caches a value that is computed from a list of nodes, so that it is not recomputed on every call.
 
     The results of `make(nodes)` are kept for the last `size` lists, keyed by object identity.

@@ -13,7 +13,7 @@ import functools
 import inspect
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from typing import Any, Generic, Self
+from typing import Any, Self
 
 from pydantic import BaseModel
 
@@ -24,7 +24,7 @@ from rpcfw._server.processes.worker_state import IN_POOL_CALL
 from rpcfw.config.copies import OWN_FILES, Checkpoint, Copy, checkpoint_of, continue_from
 from rpcfw.config.files import DiskSource
 from rpcfw.config.opening import open_source
-from rpcfw.config.snapshot import ConfigSnapshot, Layer, Setting, T
+from rpcfw.config.snapshot import ConfigSnapshot, Layer, Setting
 from rpcfw.config.source import ConfigError, Folder, Source
 
 SOURCES_VARIABLE = "RPCFW_CONFIG"
@@ -39,7 +39,7 @@ def default_sources() -> list[str]:
     return [line.strip() for line in os.environ.get(SOURCES_VARIABLE, "").splitlines() if line.strip()]
 
 
-class Config(Generic[T]):
+class Config[T: BaseModel]:
     """Typed settings from files, remote stores and the environment, reloaded when a source changes.
 
     Stores override files, the environment overrides both, and a later source overrides an earlier one of its kind.

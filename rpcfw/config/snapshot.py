@@ -13,7 +13,7 @@ import json
 import re
 import types
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import pydantic_settings as settings
 from pydantic import BaseModel, SecretBytes, SecretStr, ValidationError
@@ -40,7 +40,6 @@ from rpcfw.config.own_files import Contents, check_not_joined, last_good, substi
 from rpcfw.config.source import BinaryValue, ConfigError, FileValue, Folder, Variable, merged
 from rpcfw.config.values import parse_float
 
-T = TypeVar("T", bound=BaseModel)
 Layer = tuple[str, dict[str, Any]]
 """The name of a source, and its document."""
 _MASK = "***"
@@ -65,7 +64,7 @@ class Setting(NamedTuple):
     source: str
 
 
-class ConfigSnapshot(Generic[T]):
+class ConfigSnapshot[T: BaseModel]:
     """One validated version of a configuration. Creating it raises ConfigError if the documents are invalid.
 
     Attributes:

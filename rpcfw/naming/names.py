@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._core.call import Middleware
@@ -36,8 +36,6 @@ from rpcfw.naming.queries import (
 from rpcfw.naming.registry import NamingRegistry
 from rpcfw.registry.registration import Registration
 from rpcfw.transport import Transport
-
-S = TypeVar("S")
 
 
 @async_only("naming.bind", "naming.rebind")
@@ -192,7 +190,7 @@ async def names(url: str) -> dict[str, Registration]:
 
 
 @async_only("naming.lookup")
-class _Lookup(Generic[S]):
+class _Lookup[S]:
     """The context manager that `lookup` returns. A generator would close the client when it is garbage collected."""
 
     def __init__(self, connect: Callable[[], Awaitable[Client]], interface: Callable[..., S]) -> None:
@@ -213,7 +211,7 @@ class _Lookup(Generic[S]):
         await self._stack.aclose()
 
 
-def lookup(  # noqa: PLR0913  # the arguments of a client
+def lookup[S](  # noqa: PLR0913  # the arguments of a client
     url: str,
     interface: Callable[..., S],
     *,

@@ -109,7 +109,7 @@ class FileRegistry:
             "or use a writable registry, such as zeroconf://"
         )
 
-    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration]]:
         """Yield a service's registrations whenever they change. See `Registry.watch`."""
         return self._hub.watch(service)
 

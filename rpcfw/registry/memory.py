@@ -246,7 +246,7 @@ class MemoryRegistry:
             if not self._held:
                 self._stop_timer()
 
-    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration]]:
         """Yield a service's registrations whenever they change. See `Registry.watch`."""
         return self._hub.watch(service)
 

@@ -53,7 +53,7 @@ class Registry(Protocol):
         """
         ...
 
-    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration]]:
         """Yield all registrations of a service as soon as they are available, and again after each change.
 
         Each item is a complete snapshot that differs from the previous one. Several changes may be combined. The

@@ -108,7 +108,7 @@ class SnapshotHub:
 
     # ------------------------------------------------------------------------------------ for the watchers
 
-    async def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+    async def watch(self, service: str) -> AsyncGenerator[frozenset[Registration]]:
         """Yield a service's full set of registrations as soon as it is known, and again after each change."""
         if self.closed:
             return

@@ -76,7 +76,7 @@ class StaticRegistry:
             "add the address to the endpoint list, or use a writable registry, such as zeroconf://"
         )
 
-    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration]]:
         """Yield a service's registrations once, then wait until the registry is closed."""
         return self._hub.watch(service)
 

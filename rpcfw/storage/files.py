@@ -10,12 +10,10 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from rpcfw._core.runtime.disk import BINARY, replace_file, sync_directory, try_lock
 from rpcfw.storage.steps import SteppedStorage, Steps
-
-T = TypeVar("T")
 
 _sync_data = getattr(os, "fdatasync", os.fsync)  # macOS has no fdatasync
 
@@ -45,7 +43,7 @@ class FileStorage(SteppedStorage):
         self._closed = False
         super().__init__(self._directory, self._in_thread)
 
-    async def _in_thread(self, steps: Steps[T]) -> T:
+    async def _in_thread[T](self, steps: Steps[T]) -> T:
         if self._closed:
             raise ValueError(f"the storage in {str(self._directory.path)!r} is closed; create a new one")
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
@@ -70,7 +68,7 @@ class FileStorage(SteppedStorage):
         await self.close()
 
 
-def _run_steps(steps: Steps[T], done: asyncio.Future[T]) -> None:
+def _run_steps[T](steps: Steps[T], done: asyncio.Future[T]) -> None:
     """Run an operation's system calls in the worker thread, and pass the result back to the event loop."""
     outcome: Any
     settle: Callable[[asyncio.Future[T], Any], None] = _succeed

@@ -10,13 +10,12 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Coroutine, Generator
-from typing import Any, Literal, Protocol, TypeAlias, TypeVar
+from typing import Any, Literal, Protocol
 
 from rpcfw.crash_points import crash_point
 
-T = TypeVar("T")
-Step: TypeAlias = Literal["read", "write", "sync"]
-Steps: TypeAlias = Generator[Step, None, T]
+type Step = Literal["read", "write", "sync"]
+type Steps[T] = Generator[Step, None, T]
 
 _NAME = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
 
@@ -60,7 +59,7 @@ class Files(Protocol):
 class Performer(Protocol):
     """A callable that executes the system calls of file operations, one operation at a time."""
 
-    def __call__(self, steps: Steps[T], /) -> Coroutine[Any, Any, T]:
+    def __call__[T](self, steps: Steps[T], /) -> Coroutine[Any, Any, T]:
         """Run a storage operation after all earlier operations have finished."""
         ...
 

@@ -11,7 +11,7 @@ import gc
 import random
 from collections.abc import Callable, Coroutine
 from contextvars import Context
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from rpcfw._client.client import Client
 from rpcfw._core.call import Handler
@@ -21,7 +21,6 @@ from rpcfw.testing._loop.discarding import discard
 from rpcfw.testing._loop.loop import SimLoop
 from rpcfw.testing._network.network import Network
 
-T = TypeVar("T")
 Main = Callable[["Host"], Coroutine[Any, Any, Any]]
 """The main function of a host, which is called again after each restart."""
 
@@ -202,7 +201,7 @@ class Host:
         result.add_done_callback(self._main_ended)
         return result
 
-    def call(self, function: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Future[T]:
+    def call[T](self, function: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Future[T]:
         """Run a coroutine function once on this host, and return a future for its result.
 
         Unlike with `run`, an exception is raised through the future and does not fail the simulation.
@@ -370,7 +369,9 @@ def _forget(task: asyncio.Task[Any]) -> Callable[[], object]:
     """Remove a task from asyncio's set of tasks, and return a function that closes the task's coroutine."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # the task is dropped on purpose
     asyncio.tasks._unregister_task(task)
-    return task.get_coro().close
+    coroutine = task.get_coro()
+    assert coroutine is not None  # only a finished task has none
+    return coroutine.close
 
 
 def _copy_outcome(task: asyncio.Task[Any], result: asyncio.Future[Any]) -> None:

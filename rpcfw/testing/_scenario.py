@@ -16,14 +16,14 @@ import traceback
 from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from rpcfw._core.hints import signature_of
 from rpcfw._core.text.module_files import is_path, make_importable, split_target
 from rpcfw.testing._loop.virtual import steady_garbage
 from rpcfw.testing._simulation import Simulation
 
-Scenario: TypeAlias = Callable[[Simulation], Coroutine[Any, Any, Any]]
+type Scenario = Callable[[Simulation], Coroutine[Any, Any, Any]]
 
 _MAX_ERROR_CHARS = 20_000
 """The maximum length of the error text in an outcome."""

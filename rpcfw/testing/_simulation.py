@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from rpcfw._client.client import Client
 from rpcfw._core.call import Handler
@@ -25,7 +25,6 @@ from rpcfw.testing._loop.virtual import steady_garbage
 from rpcfw.testing._network.conditions import Conditions, Delay
 from rpcfw.testing._network.network import Group, Network
 
-T = TypeVar("T")
 SCENARIO = "test"
 """The host that the scenario runs on."""
 
@@ -101,7 +100,7 @@ class Simulation:
             host.run(main)
         return host
 
-    def run(self, scenario: Callable[[Simulation], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, scenario: Callable[[Simulation], Coroutine[Any, Any, T]]) -> T:
         """Run a scenario and return its result. This method can only be called once.
 
         Tasks that are still running when the scenario ends are cancelled. The `random` module is seeded during the run
@@ -124,7 +123,7 @@ class Simulation:
         finally:
             random.setstate(before)
 
-    async def _play(self, scenario: Callable[[Simulation], Coroutine[Any, Any, T]]) -> T:
+    async def _play[T](self, scenario: Callable[[Simulation], Coroutine[Any, Any, T]]) -> T:
         playing = self.host(SCENARIO).call(lambda: scenario(self))
         self._failure = failure = self.loop.create_future()
         await asyncio.wait([playing, failure], return_when=asyncio.FIRST_COMPLETED)
@@ -230,7 +229,7 @@ class Simulation:
         return self.loop.create_task(run, name="nemesis", context=context_on(None))
 
 
-def simulate(
+def simulate[T](
     scenario: Callable[[Simulation], Coroutine[Any, Any, T]],
     seed: int = 0,
     *,

@@ -12,14 +12,14 @@ import re
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
-from typing import Any, TypeAlias
+from typing import Any
 
 from rpcfw.testing._disk.disk import Disk
 from rpcfw.testing._disk.sqlite_vfs import DiskVFS, apsw
 
 __all__ = ["Connection", "Cursor", "DiskVFS", "connect"]
 
-Parameters: TypeAlias = Sequence[Any] | Mapping[str, Any]
+type Parameters = Sequence[Any] | Mapping[str, Any]
 
 _CHANGES = re.compile(r"\s*(insert|update|delete|replace)\b", re.IGNORECASE)
 _ERRORS: dict[int, type[sqlite3.Error]] = {

@@ -10,7 +10,7 @@ import importlib.resources
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 
 from rpcfw.testing._loop.trace import LOST, RECEIVE, SEND, Detail, Event, Trace
 
@@ -28,7 +28,7 @@ DOWN: Mapping[str, str] = {"crash": "down", "cut": "down", "kill": "down", "stop
 UP = frozenset({"restart", "restore", "resume", "start"})
 """Kinds of event after which a host is active again. "heal" is excluded, because other faults may remain."""
 
-Fate: TypeAlias = Literal["ok", "lost", "open"]
+type Fate = Literal["ok", "lost", "open"]
 
 _MESSAGES = frozenset({SEND, RECEIVE, LOST})
 _TEMPLATE = "timeline.html"

@@ -13,7 +13,7 @@ import functools
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
+from typing import Any, Concatenate, Protocol, Self
 
 from rpcfw._client.client import connect
 from rpcfw._core.call import Call, Handler, outside_call
@@ -40,21 +40,17 @@ from rpcfw.transactions.coordinator.delivery import RETRY_S
 from rpcfw.transactions.coordinator.machine import Message
 from rpcfw.transport import MemoryTransport
 
-T = TypeVar("T")
 
-P = ParamSpec("P")
-
-
-class _StubMethod(Protocol[P]):
-    def __call__(self, interface: Callable[..., T], *servers: P.args, **options: P.kwargs) -> T: ...
+class _StubMethod[**P](Protocol):
+    def __call__[T](self, interface: Callable[..., T], *servers: P.args, **options: P.kwargs) -> T: ...
 
 
-def _typed_like_connect(_: Callable[P, Any]) -> Callable[[Any], _StubMethod[P]]:
+def _typed_like_connect[**P](_: Callable[P, Any]) -> Callable[[Any], _StubMethod[P]]:
     """Make type checkers see a method as taking an interface, followed by the parameters of `connect`."""
     return lambda method: method
 
 
-def _typed_like(_: Callable[P, T]) -> Callable[[Any], Callable[Concatenate[Any, P], T]]:
+def _typed_like[**P, T](_: Callable[P, T]) -> Callable[[Any], Callable[Concatenate[Any, P], T]]:
     """Make type checkers see a method as having the signature of a function."""
     return lambda method: method
 
@@ -126,7 +122,7 @@ class Transactions:
             self._is_in_memory = False
 
     @_typed_like_connect(connect)
-    def stub(self, interface: Callable[..., T], *servers: Any, **options: Any) -> T:
+    def stub[T](self, interface: Callable[..., T], *servers: Any, **options: Any) -> T:
         """Return a stub whose steps take part in transactions. The other arguments are those of `rpcfw.connect`.
 
         Without servers, it calls the service that you pass to `serve`. Call this once for each service, before the
@@ -291,7 +287,7 @@ class Transactions:
                 await connection.fetch("SELECT 1", {})
 
     @inspect.markcoroutinefunction
-    def send(
+    def send[T](
         self, session: Any, topic: Topic[T], message: T, *, key: str | None = None
     ) -> Coroutine[Any, Any, str]:
         """Add a message to the outbox, and return its ID. It is delivered if the session commits.
@@ -321,14 +317,14 @@ class Transactions:
         if is_extended(self._store):
             self._store._expect_before_commit(session, call)
 
-    def send_sync(self, session: Any, topic: Topic[T], message: T, *, key: str | None = None) -> str:
+    def send_sync[T](self, session: Any, topic: Topic[T], message: T, *, key: str | None = None) -> str:
         """Add a message to the outbox through a sync SQLAlchemy `Session`, and return its ID. See `send`.
 
         You can call this in any thread, and in a process that has not started this object.
         """
         return self._instance.outbox.send_sync(session, topic, message, key)
 
-    def route(self, topic: Topic[T], sink: Sink[T]) -> None:
+    def route[T](self, topic: Topic[T], sink: Sink[T]) -> None:
         """Deliver a topic's messages to a stub's method or another async function. A topic can have several sinks."""
         check_function(sink, "sink", "a message", "a method of transactions.stub(...)")
         self._routes.setdefault(topic.name, []).append(Route(topic, sink))

@@ -7,14 +7,12 @@ import dataclasses
 import sys
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from rpcfw._core.call import serving
 from rpcfw._core.interface.dependencies import ONLY_PROVIDES
 from rpcfw._core.metadata import Metadata
 from rpcfw.errors import Code, ServiceError
-
-T = TypeVar("T")
 
 TRANSACTION_KEY, STEP_KEY, MESSAGE_KEY = "saga-id", "saga-step", "message-id"
 DATABASE_KEY = "saga-database"
@@ -111,7 +109,7 @@ ONLY_PROVIDES.set_on(session)
 
 
 @contextlib.contextmanager
-def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
+def setting[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     """Set a context variable until the block ends."""
     token = variable.set(value)
     try:

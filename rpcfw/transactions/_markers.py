@@ -6,7 +6,7 @@ import functools
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.hints import signature_of
@@ -22,7 +22,6 @@ from rpcfw.transactions._context import (
     current_context,
 )
 
-F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 Kind = Literal["step", "reservation", "after_commit", "inbox"]
 
 FOLLOWS = "__rpcfw_follows__"
@@ -61,7 +60,7 @@ class Step(ContractMarker, middleware="transactions.serve(...)"):
         return {"step": {"kind": self.kind, "external": self.external, "formerly": [*self.formerly]}}
 
 
-def step(
+def step[F: Callable[..., Awaitable[Any]]](
     *, external: bool = False, timeout_s: float = STEP_TIMEOUT_S, formerly: Sequence[str] = ()
 ) -> Callable[[F], F]:
     """Declare a saga step. It takes effect immediately, and needs a method with `@compensate` to undo it.
@@ -82,14 +81,14 @@ def step(
     return _declare("step", external, timeout_s, formerly)
 
 
-def reservation(
+def reservation[F: Callable[..., Awaitable[Any]]](
     *, external: bool = False, timeout_s: float = STEP_TIMEOUT_S, formerly: Sequence[str] = ()
 ) -> Callable[[F], F]:
     """Declare the try phase of TCC. It needs methods with `@confirm` and `@cancel`. See `step` for the options."""
     return _declare("reservation", external, timeout_s, formerly)
 
 
-def after_commit(*, formerly: Sequence[str] = ()) -> Callable[[F], F]:
+def after_commit[F: Callable[..., Awaitable[Any]]](*, formerly: Sequence[str] = ()) -> Callable[[F], F]:
     """Declare a step that runs only after the transaction has committed, and is retried if it fails.
 
     Calling it stores the arguments and returns None.
@@ -99,13 +98,13 @@ def after_commit(*, formerly: Sequence[str] = ()) -> Callable[[F], F]:
     return _declare("after_commit", external=False, timeout_s=1.0, formerly=formerly)
 
 
-def inbox() -> Callable[[F], F]:
+def inbox[F: Callable[..., Awaitable[Any]]]() -> Callable[[F], F]:
     """Declare a method that receives outbox messages. Its changes through `session` apply once for each message."""
     # The timeout is a placeholder with no effect, as in `after_commit`.
     return _declare("inbox", external=False, timeout_s=1.0, formerly=())
 
 
-def compensate(step: Callable[..., Any]) -> Callable[[F], F]:
+def compensate[F: Callable[..., Awaitable[Any]]](step: Callable[..., Any]) -> Callable[[F], F]:
     """Declare the method that undoes a step. It is not part of the service's interface.
 
     It receives the step's arguments that it names, and the step's result if it has a parameter named `result`.
@@ -119,17 +118,19 @@ def compensate(step: Callable[..., Any]) -> Callable[[F], F]:
     return _follow("compensate", step)
 
 
-def confirm(reservation: Callable[..., Any]) -> Callable[[F], F]:
+def confirm[F: Callable[..., Awaitable[Any]]](reservation: Callable[..., Any]) -> Callable[[F], F]:
     """Declare the method that makes a reservation final. See `compensate` for its parameters."""
     return _follow("confirm", reservation)
 
 
-def cancel(reservation: Callable[..., Any]) -> Callable[[F], F]:
+def cancel[F: Callable[..., Awaitable[Any]]](reservation: Callable[..., Any]) -> Callable[[F], F]:
     """Declare the method that releases a reservation. See `compensate` for its parameters."""
     return _follow("cancel", reservation)
 
 
-def _declare(kind: Kind, external: bool, timeout_s: float, formerly: Sequence[str]) -> Callable[[F], F]:
+def _declare[F: Callable[..., Awaitable[Any]]](
+    kind: Kind, external: bool, timeout_s: float, formerly: Sequence[str]
+) -> Callable[[F], F]:
     check_number(timeout_s, "timeout_s")
     marker = Step(kind, external, timeout_s, (formerly,) if isinstance(formerly, str) else tuple(formerly))
 
@@ -190,7 +191,7 @@ class _Guards(dict[str, Step]):
             guard_implementation(cls, attribute, step)
 
 
-def _follow(name: str, step: Callable[..., Any]) -> Callable[[F], F]:
+def _follow[F: Callable[..., Awaitable[Any]]](name: str, step: Callable[..., Any]) -> Callable[[F], F]:
     """Return the decorator for a follow-up of a step. `name` is "compensate", "confirm" or "cancel"."""
     marker = getattr(step, _STEP, None)
     if marker is None or name not in FOLLOW_UPS.get(marker.kind, ()):

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import dataclasses
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 from msgpack import unpackb
@@ -37,8 +37,7 @@ from rpcfw.transactions._store import (
     transact,
 )
 
-T = TypeVar("T")
-Sink = Callable[[T], Awaitable[object]]
+type Sink[T] = Callable[[T], Awaitable[object]]
 _Statement = tuple[str, Values]
 
 PARKED = "\t"
@@ -51,7 +50,7 @@ _INSERT = """INSERT INTO rpcfw_outbox (id, application, format, topic, message_k
     VALUES (:id, :application, :format, :topic, :key, :body, :now, 0, '')"""
 
 
-class Topic(Generic[T]):
+class Topic[T]:
     """A named kind of message.
 
     Args:
@@ -116,7 +115,7 @@ class Outbox:
         self.has_sent = asyncio.Event()
         self.relay_loop: asyncio.AbstractEventLoop | None = None
 
-    async def send(self, session: Any, topic: Topic[T], message: T, key: str | None) -> str:
+    async def send[T](self, session: Any, topic: Topic[T], message: T, key: str | None) -> str:
         """Add a message to the session's transaction, and return its ID."""
         id = new_id()
         # A caller may create two `send` coroutines, and roll back without awaiting the second because the first message
@@ -129,7 +128,7 @@ class Outbox:
             self.has_sent.set()
         return id
 
-    def send_sync(self, session: Any, topic: Topic[T], message: T, key: str | None) -> str:
+    def send_sync[T](self, session: Any, topic: Topic[T], message: T, key: str | None) -> str:
         """Add a message to the transaction of a sync session, from any thread, and return its ID."""
         if not is_extended(self._store):
             raise TypeError(
@@ -145,7 +144,7 @@ class Outbox:
                 self.relay_loop.call_soon_threadsafe(self.has_sent.set)
         return id
 
-    def _statements(self, id: str, topic: Topic[T], message: T, key: str | None) -> list[_Statement]:
+    def _statements[T](self, id: str, topic: Topic[T], message: T, key: str | None) -> list[_Statement]:
         """Validate a message, and return the statements that store it."""
         try:
             body = _body_of(topic.type, message)

@@ -25,7 +25,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Literal, Protocol, TypeGuard, TypeVar
+from typing import Any, Literal, Protocol, TypeGuard
 
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.clock import wall_clock
@@ -34,7 +34,6 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.transactions._awaiting import ExpectedCall
 
-T = TypeVar("T")
 Values = Mapping[str, Any]
 
 FORMAT = 1
@@ -180,7 +179,7 @@ class Reserved:
         self._free_connections = asyncio.Semaphore(connections)
         self._tasks = set[asyncio.Task[Any]]()
 
-    async def transact(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+    async def transact[T](self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Run an idempotent function in a transaction. Retry it with more time if the database does not reply."""
         if self.dialect == "sqlite":  # it has no network, and its locks have their own timeouts
             return await transact(self._store, work)
@@ -261,7 +260,7 @@ async def time_limit() -> AsyncIterator[asyncio.Timeout]:
         ) from error
 
 
-async def transact(store: Store | Reserved, work: Callable[[Connection], Awaitable[T]]) -> T:
+async def transact[T](store: Store | Reserved, work: Callable[[Connection], Awaitable[T]]) -> T:
     """Run a function in a transaction, and retry it after a transient error. The function must be idempotent."""
     if isinstance(store, Reserved):
         return await store.transact(work)

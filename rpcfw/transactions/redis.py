@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from pydantic_core import to_jsonable_python
@@ -18,12 +18,11 @@ from rpcfw.transactions._outbox import Topic
 
 __all__ = ["redis_stream"]
 
-T = TypeVar("T")
 # The text that pydantic writes in place of a secret.
 _MASK = "**********"
 
 
-def redis_stream(redis: Any, topic: Topic[T], stream: str | None = None) -> Callable[[T], Awaitable[None]]:
+def redis_stream[T](redis: Any, topic: Topic[T], stream: str | None = None) -> Callable[[T], Awaitable[None]]:
     """Return a sink that appends each message to a Redis stream, as the fields `id`, `topic`, `key` and `body` (JSON).
 
     The sink never trims the stream, because that could remove entries that a consumer has not acknowledged.
@@ -49,7 +48,7 @@ def redis_stream(redis: Any, topic: Topic[T], stream: str | None = None) -> Call
     return append
 
 
-def _with_secrets(body: bytes, topic: Topic[T], message: T) -> bytes:
+def _with_secrets[T](body: bytes, topic: Topic[T], message: T) -> bytes:
     """Replace the masks in the JSON of a message with the secrets that a stub would send."""
     return (
         msgspec.json.encode(_unmasked(json.loads(body), message, "utf8"))

@@ -10,12 +10,9 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any
 
 from rpcfw.testing import SimLoop
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 _HANDOVER_S = 0.0002
 """The time that a job costs a thread in addition to its own duration."""
@@ -43,7 +40,7 @@ class PoolLoop(SimLoop):
         """Replace `time.sleep` in a job."""
         self._ahead_s += seconds
 
-    def run_in_executor(
+    def run_in_executor[*Ts, T](
         self, executor: Executor | None, func: Callable[[*Ts], T], *args: *Ts
     ) -> asyncio.Future[T]:
         """Queue a job for the next free thread."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import rpcfw
 from examples.consensus.paxos.acceptor_service import DurableAcceptor
@@ -21,7 +21,6 @@ MOST_OPEN = 32
 """Maximum number of undecided slots. After a failure, an acceptor's report on them must fit into one message."""
 PAUSE_S = 0.05
 """Maximum delay before a retry. The actual delay is random, to break ties between proposers."""
-Reply = TypeVar("Reply", PrepareReply, AcceptReply)
 
 
 class DistinguishedProposer(ProposerService):
@@ -139,7 +138,7 @@ class DistinguishedProposer(ProposerService):
             if not await self._ask(lambda acceptor: acceptor.accept(proposal), is_over):
                 await self._pause()
 
-    async def _ask(
+    async def _ask[Reply: (PrepareReply, AcceptReply)](
         self,
         question: Callable[[AcceptorService], Coroutine[Any, Any, Reply]],
         is_over: Callable[[Reply], bool],
@@ -156,7 +155,7 @@ class DistinguishedProposer(ProposerService):
         await asyncio.sleep(PAUSE_S * self._rng.random())
 
 
-async def _answer(question: Coroutine[Any, Any, Reply]) -> Reply | None:
+async def _answer[Reply: (PrepareReply, AcceptReply)](question: Coroutine[Any, Any, Reply]) -> Reply | None:
     """Return the reply, or None if the call fails."""
     try:
         return await question

@@ -11,7 +11,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from examples.consensus.paxos.acceptor import Acceptor, Vow
 from examples.consensus.paxos.learner import Learner
@@ -19,7 +18,6 @@ from examples.consensus.paxos.messages import AcceptReply, Ballot, PrepareReply
 from examples.consensus.paxos.proposer import Proposer
 
 SLOT = 1
-Reply = TypeVar("Reply", PrepareReply, AcceptReply)
 
 
 class Script:
@@ -86,7 +84,9 @@ class Script:
             if self.learner.on_reply(reply) is not None:
                 self._said.append(f"  chosen: {self.value}")
 
-    def _ask(self, reached: Iterable[str], question: Callable[[Acceptor], Reply]) -> list[Reply]:
+    def _ask[Reply: (PrepareReply, AcceptReply)](
+        self, reached: Iterable[str], question: Callable[[Acceptor], Reply]
+    ) -> list[Reply]:
         """Run one round trip. Each acceptor persists its state before it replies."""
         self.round_trips += 1
         replies = []

@@ -6,10 +6,9 @@ Statements use portable SQL with `?` placeholders. Always pass strings as parame
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 Value = str | int | float | bytes | None
-T = TypeVar("T")
 
 
 class Tables(Protocol):
@@ -31,7 +30,7 @@ class Tables(Protocol):
 class Held(Protocol):
     """A local transaction that stays open, with all its locks, until it is committed or rolled back."""
 
-    async def run(self, work: Callable[[Tables], T]) -> T:
+    async def run[T](self, work: Callable[[Tables], T]) -> T:
         """Call a blocking function in this transaction."""
         ...
 
@@ -45,7 +44,7 @@ class Held(Protocol):
 class Database(Protocol):
     """An async interface to a database."""
 
-    async def transact(self, work: Callable[[Tables], T]) -> T:
+    async def transact[T](self, work: Callable[[Tables], T]) -> T:
         """Call a blocking function in a transaction. Commit if it returns, and roll back if it raises.
 
         Transactions are serializable, so the function may be rolled back and called again. It runs to completion even
@@ -71,7 +70,7 @@ class Xid(NamedTuple):
 class ResourceManager(Protocol):
     """An X/Open resource manager: a database whose prepared transactions survive a crash until they are finished."""
 
-    async def prepare(self, xid: Xid, work: Callable[[Tables], T]) -> T:
+    async def prepare[T](self, xid: Xid, work: Callable[[Tables], T]) -> T:
         """Call a blocking function in a transaction, and keep its changes and locks until `finish`.
 
         If the function raises, its changes are discarded. It may be rolled back and called again.

@@ -9,7 +9,7 @@ import ssl
 import time
 import zlib
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import pymysql
@@ -28,8 +28,6 @@ from examples.transactions.database.server import (
     Gone,
     LockTimeout,
 )
-
-T = TypeVar("T")
 
 COLLATION = "utf8mb4_nopad_bin"
 """Other collations treat 'ada', 'Ada' and 'ada ' as the same key."""
@@ -173,7 +171,7 @@ class MariadbSession:
             with contextlib.suppress(pymysql.Error, Again):
                 self._ask("ROLLBACK")
 
-    def prepare(self, xid: Xid, work: Callable[[Tables], T]) -> T:
+    def prepare[T](self, xid: Xid, work: Callable[[Tables], T]) -> T:
         self._ask(f"XA START {self._name(xid)}")
         self._xid = xid
         result = work(self)

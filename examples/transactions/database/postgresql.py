@@ -9,7 +9,7 @@ import socket
 import time
 import zlib
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 import psycopg.abc
@@ -28,8 +28,6 @@ from examples.transactions.database.server import (
     Gone,
     LockTimeout,
 )
-
-T = TypeVar("T")
 
 SETTINGS = {
     "connect_timeout": int(TIMEOUT_S),
@@ -127,7 +125,7 @@ class PostgresqlSession:
             if self._connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE:
                 self._ask("ROLLBACK")
 
-    def prepare(self, xid: Xid, work: Callable[[Tables], T]) -> T:
+    def prepare[T](self, xid: Xid, work: Callable[[Tables], T]) -> T:
         self.begin(is_serializable=False)
         self.isolate()
         result = work(self)

@@ -14,12 +14,10 @@ import time
 from asyncio import Semaphore
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import rpcfw
 from examples.transactions.database.interface import Held, Tables, Xid
-
-T = TypeVar("T")
 
 CONNECTIONS = 8
 """Maximum number of concurrent transactions."""
@@ -91,7 +89,7 @@ class Session(Tables, Protocol):
     def rollback(self) -> None:
         """Roll back the open transaction, if any. Never raises."""
 
-    def prepare(self, xid: Xid, work: Callable[[Tables], T]) -> T:
+    def prepare[T](self, xid: Xid, work: Callable[[Tables], T]) -> T:
         """See `ResourceManager`. Raises CommitUnknown if the server does not respond to the final statement."""
         ...
 
@@ -161,7 +159,7 @@ class ServerDatabase:
         self._creating = threading.Lock()
         self._is_created = False
 
-    async def transact(self, work: Callable[[Tables], T], *, is_urgent: bool = False) -> T:
+    async def transact[T](self, work: Callable[[Tables], T], *, is_urgent: bool = False) -> T:
         """See `Database.transact`. If `is_urgent`, it uses a reserved connection and must not wait for a branch."""
 
         def whole(session: Session) -> T:
@@ -177,7 +175,7 @@ class ServerDatabase:
         await self._permits.acquire()
         return _ServerHeld(self, self._permits)
 
-    async def prepare(self, xid: Xid, work: Callable[[Tables], T]) -> T:
+    async def prepare[T](self, xid: Xid, work: Callable[[Tables], T]) -> T:
         """See `ResourceManager`. The transaction is serializable on MariaDB, and repeatable read on PostgreSQL."""
         async with self._preparing:
             return await self.insist(lambda session: session.prepare(xid, work), self._permits)
@@ -200,7 +198,7 @@ class ServerDatabase:
         for permits in every:  # later callers get an error from the closed executor
             permits.release()
 
-    async def insist(self, function: Callable[[Session], T], permits: Semaphore) -> T:
+    async def insist[T](self, function: Callable[[Session], T], permits: Semaphore) -> T:
         """Call a function with a session and one of the permits, retrying on `Again` until the timeout."""
 
         def borrow(watch: _Watch) -> T:
@@ -220,7 +218,7 @@ class ServerDatabase:
 
         return await self.persist(attempt)
 
-    async def persist(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def persist[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call `attempt`, retrying on `Again` until the timeout."""
         now = asyncio.get_running_loop().time
         until, pause_s = now() + self._timeout_s, FIRST_PAUSE_S
@@ -233,7 +231,7 @@ class ServerDatabase:
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
-    async def start(self, function: Callable[[_Watch], T], permits: Semaphore | None = None) -> T:
+    async def start[T](self, function: Callable[[_Watch], T], permits: Semaphore | None = None) -> T:
         """Call a function in a thread. It continues even if the caller is cancelled, and then releases `permits`.
 
         The function must register its session with the watchdog that it receives.
@@ -291,7 +289,7 @@ class _ServerHeld:
         self._using = threading.Lock()
         self._session: Session | None = None
 
-    async def run(self, work: Callable[[Tables], T]) -> T:
+    async def run[T](self, work: Callable[[Tables], T]) -> T:
         def run(watch: _Watch) -> T:
             with self._using:
                 if self._session is None:
@@ -301,7 +299,7 @@ class _ServerHeld:
 
         return await self._database.persist(lambda: self._database.start(run))
 
-    def _first(self, work: Callable[[Tables], T], watch: _Watch) -> T:
+    def _first[T](self, work: Callable[[Tables], T], watch: _Watch) -> T:
         session = self._database.take()
         watch.session = session
         try:
@@ -337,7 +335,7 @@ class _ServerHeld:
         await self._database.start(end, self._permits)
 
 
-def _once(function: Callable[[Session], T], session: Session) -> T:
+def _once[T](function: Callable[[Session], T], session: Session) -> T:
     """Call a function in an open transaction, which cannot be retried."""
     try:
         return function(session)

@@ -7,11 +7,10 @@ import sqlite3
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from examples.transactions.database.interface import Held, Tables, Value
 
-T = TypeVar("T")
 Connect = Callable[[str | Path], sqlite3.Connection]
 """A function that opens an SQLite file in autocommit mode."""
 SETTINGS = ("journal_mode = WAL", "synchronous = FULL", "foreign_keys = ON")
@@ -43,7 +42,7 @@ class SqliteDatabase:
         self._lock = asyncio.Lock()
         self._connection: sqlite3.Connection | None = None
 
-    async def transact(self, work: Callable[[Tables], T]) -> T:
+    async def transact[T](self, work: Callable[[Tables], T]) -> T:
         """See `Database.transact`."""
         await self._lock.acquire()
         return await self.call(lambda: self._transact(work))
@@ -64,13 +63,13 @@ class SqliteDatabase:
         await self.call(self._close)
         self._thread.shutdown(wait=False)
 
-    async def call(self, function: Callable[[], T], *, unlocks: bool = True) -> T:
+    async def call[T](self, function: Callable[[], T], *, unlocks: bool = True) -> T:
         """Call a function in the thread. The caller must hold the lock, which is released afterwards if `unlocks`."""
         running = self._start(function, unlocks=unlocks)
         await asyncio.wait([running])  # cancelling the caller does not cancel it
         return running.result()
 
-    def _start(self, function: Callable[[], T], *, unlocks: bool) -> asyncio.Future[T]:
+    def _start[T](self, function: Callable[[], T], *, unlocks: bool) -> asyncio.Future[T]:
         def end(call: asyncio.Future[T]) -> None:
             if unlocks:
                 self._lock.release()
@@ -83,7 +82,7 @@ class SqliteDatabase:
 
     # The following methods run in the thread.
 
-    def _transact(self, work: Callable[[Tables], T]) -> T:
+    def _transact[T](self, work: Callable[[Tables], T]) -> T:
         connection = self._begin()
         try:
             result = work(_SqliteTables(connection))
@@ -131,7 +130,7 @@ class _SqliteHeld:
         self._database = database
         self._connection = connection
 
-    async def run(self, work: Callable[[Tables], T]) -> T:
+    async def run[T](self, work: Callable[[Tables], T]) -> T:
         return await self._database.call(lambda: work(_SqliteTables(self._connection)), unlocks=False)
 
     async def commit(self) -> None:

@@ -11,7 +11,7 @@ import re
 import signal
 import time
 from collections.abc import Callable, Mapping
-from typing import IO, Any, Literal, TypeVar
+from typing import IO, Any, Literal
 
 import msgspec
 
@@ -21,7 +21,6 @@ from examples.transactions.database import Database, Held, Tables
 from examples.transactions.messages.contract import Envelope
 from examples.transactions.scheme import GID
 
-T = TypeVar("T")
 Kind = Literal["call", "reply", "point", "change", "killed", "started"]
 LOOKS = {
     "stock": "SELECT sku, available, frozen FROM stock",
@@ -223,7 +222,7 @@ class SeenDatabase:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._database, name)
 
-    async def transact(self, work: Callable[[Tables], T]) -> T:
+    async def transact[T](self, work: Callable[[Tables], T]) -> T:
         """See `Database.transact`."""
         result, rows = await self._database.transact(lambda tables: (work(tables), tables.rows(self._look)))
         self._recorder.saw(rows)
@@ -247,7 +246,7 @@ class _SeenHeld:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._held, name)
 
-    async def run(self, work: Callable[[Tables], T]) -> T:
+    async def run[T](self, work: Callable[[Tables], T]) -> T:
         return await self._held.run(work)
 
     async def commit(self) -> None:

@@ -15,7 +15,7 @@ import random
 from collections.abc import Callable
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import msgspec
 
@@ -30,8 +30,6 @@ from rpcfw.crash_points import crash_point
 
 _logger = logging.getLogger("examples.transactions")
 
-T = TypeVar("T")
-M = TypeVar("M", bound=msgspec.Struct)
 
 TABLES = (
     guard.TABLE,
@@ -93,7 +91,7 @@ class Mailbox(contract.Mailbox):
             self._relaying.cancel()
             await asyncio.gather(self._relaying, return_exceptions=True)
 
-    def receive(
+    def receive[M: msgspec.Struct](
         self,
         kind: type[M],
         handle: Callable[[Tables, M], None],
@@ -109,7 +107,7 @@ class Mailbox(contract.Mailbox):
         """
         self._handlers[kind.__name__] = kind, handle, then
 
-    async def transact(self, work: Callable[[Tables], T]) -> T:
+    async def transact[T](self, work: Callable[[Tables], T]) -> T:
         """Call a function in a local transaction, then publish the messages that it passed to `send`."""
         _loop.set(asyncio.get_running_loop())
         try:
@@ -117,7 +115,7 @@ class Mailbox(contract.Mailbox):
         finally:
             self._has_sent.set()
 
-    async def transact_with(self, message: msgspec.Struct, work: Callable[[Tables], T]) -> T:
+    async def transact_with[T](self, message: msgspec.Struct, work: Callable[[Tables], T]) -> T:
         """Call a function in a local transaction, and send a half message if it commits. The outbox is not used.
 
         The function's result must be JSON-serializable. If the broker is unreachable, this raises RpcError without

@@ -11,7 +11,7 @@ import contextlib
 import functools
 from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import Annotated, Protocol, Self, TypeVar
+from typing import Annotated, Protocol, Self
 
 import msgspec
 
@@ -20,8 +20,6 @@ from examples.transactions import guard
 from examples.transactions.database import Database, Tables
 from examples.transactions.guard import Guard
 from examples.transactions.messages.contract import LONGEST_BODY
-
-T = TypeVar("T")
 
 SENDER_TABLES = ("CREATE TABLE IF NOT EXISTS notices (number BIGINT PRIMARY KEY, text TEXT NOT NULL)",)
 RECEIVER_TABLES = (
@@ -89,7 +87,7 @@ class Sender(Notices):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def transact(self, text: str, work: Callable[[Tables], T]) -> T:
+    async def transact[T](self, text: str, work: Callable[[Tables], T]) -> T:
         """Call a function in a local transaction, then send a notice in the background."""
 
         def write(tables: Tables) -> tuple[Notice, T]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 import rpcfw
 from examples.transactions.context import Transactions, wanted_gid
@@ -14,9 +14,6 @@ from examples.transactions.machine import Outcome
 from examples.transactions.shop.contract import Key, Shop
 from rpcfw import transactions as tx
 
-Stock = TypeVar("Stock")
-Accounts = TypeVar("Accounts")
-
 
 class Service:
     """A service that has only a database."""
@@ -25,7 +22,7 @@ class Service:
         self._database = database
 
 
-class LibraryOrders(Shop, Generic[Stock, Accounts]):
+class LibraryOrders[Stock, Accounts](Shop):
     """An order service that uses `rpcfw.transactions`. It takes a stub for itself and for each other service."""
 
     def __init__(self, transactions: tx.Transactions, orders: Self, stock: Stock, accounts: Accounts) -> None:
@@ -52,7 +49,7 @@ class LibraryOrders(Shop, Generic[Stock, Accounts]):
         return (await self._transactions.wait(number)).outcome
 
 
-class TransactionalOrders(Shop, Generic[Stock, Accounts]):
+class TransactionalOrders[Stock, Accounts](Shop):
     """An order service that starts transactions and also takes part in them.
 
     Args:

@@ -7,7 +7,7 @@ import os
 import tempfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -22,7 +22,6 @@ from rpcfw._cli.replication import addresses_of, fix_hash_seed
 if TYPE_CHECKING:
     from rpcfw.raft import Admin, Status
 
-T = TypeVar("T")
 Address = Annotated[str, typer.Argument(metavar="ADDRESS", help="The member's address.")]
 File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")]
 Member = Annotated[
@@ -279,7 +278,7 @@ def _address(text: str) -> str:
     return found[0]
 
 
-async def _at(
+async def _at[T](
     server: ServerOptions, address: str | None, timeout_s: float, ask: Callable[[Admin], Awaitable[T]]
 ) -> T:
     """Call a member, or the server that the user specified if `address` is None."""
@@ -304,7 +303,7 @@ async def _at(
         )
 
 
-async def _at_leader(server: ServerOptions, timeout_s: float, ask: Callable[[Admin], Awaitable[T]]) -> T:
+async def _at_leader[T](server: ServerOptions, timeout_s: float, ask: Callable[[Admin], Awaitable[T]]) -> T:
     address = None
     for _ in range(_MAX_REDIRECTS):
         try:

@@ -10,7 +10,7 @@ import os
 import re
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -29,7 +29,6 @@ If the store has just lost its data, running processes need this time to save th
 source's history (`record_retained`). An edit then fails instead of discarding those rules; see `rpcfw rules restore`.
 """
 
-T = TypeVar("T")
 Location = Annotated[
     str, typer.Argument(metavar="SOURCE", help="A file, or an etcd, Redis or ZooKeeper URL.")
 ]
@@ -320,7 +319,7 @@ class _Warnings(logging.Handler):
         say(f"warning: {record.getMessage()}")
 
 
-def _with_source(location: str, timeout_s: float | None, use: Callable[[Source], Awaitable[T]]) -> T:
+def _with_source[T](location: str, timeout_s: float | None, use: Callable[[Source], Awaitable[T]]) -> T:
     from rpcfw.config.opening import open_source
     from rpcfw.config.source import ConfigError
 

@@ -6,7 +6,7 @@ import asyncio
 import datetime
 import os
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from rpcfw.transactions._store import Store
     from rpcfw.transactions.coordinator.machine import Abandon, Resume
 
-T = TypeVar("T")
 Database = Annotated[
     str,
     typer.Option(
@@ -240,7 +239,7 @@ async def _find(store: Store, id: str, application: str | None) -> Status:
     return found[0]
 
 
-def _run(database: str, work: Callable[[Store], Awaitable[T]]) -> T:
+def _run[T](database: str, work: Callable[[Store], Awaitable[T]]) -> T:
     from rpcfw.transactions._store import describe
 
     try:

@@ -11,12 +11,8 @@ import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from numbers import Real
-from typing import ParamSpec, TypeVar
 
 from rpcfw._core.hints import signature_of
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _MAX_SHOWN = 80
 _SERVER_KEYWORDS = ("address", "endpoint", "endpoints", "registry", "server", "servers", "target", "url")
@@ -101,7 +97,7 @@ def check_instance(value: object, name: str, kind: type, example: str) -> None:
     raise TypeError(f"{name}={shown(value)} is not an instance of {kind.__name__}; use {example}")
 
 
-def explains_names(function: Callable[P, T]) -> Callable[P, T]:
+def explains_names[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorate a function so that the TypeError for an unknown keyword argument suggests the closest valid name."""
     parameters = signature_of(function).parameters
     known = [name for name, p in parameters.items() if p.kind is p.KEYWORD_ONLY]

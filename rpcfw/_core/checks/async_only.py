@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NoReturn, TypeVar
-
-C = TypeVar("C", bound=type)
+from typing import NoReturn
 
 # `with` looks this name up first. With both names, the class would count as an `AbstractContextManager`.
 _FIRST_LOOKUP = "__exit__"
@@ -23,7 +21,7 @@ class _Missing:
         raise _RequiresAsyncWith(self._message)
 
 
-def async_only(*functions: str, otherwise: str = "") -> Callable[[C], C]:
+def async_only[C: type](*functions: str, otherwise: str = "") -> Callable[[C], C]:
     """Return a decorator for the class that some async functions return.
 
     Args:

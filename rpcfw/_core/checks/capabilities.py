@@ -11,17 +11,15 @@ from __future__ import annotations
 
 import functools
 import inspect
-from typing import TypeGuard, TypeVar, cast
-
-T = TypeVar("T")
+from typing import TypeGuard, cast
 
 
-def inherits(value: object, base: type[T]) -> TypeGuard[T]:
+def inherits[T](value: object, base: type[T]) -> TypeGuard[T]:
     """Return whether an object's real class inherits from a base class. Mocks and wrappers do not count."""
     return issubclass(type(value), base)
 
 
-def provides(value: object, base: type[T]) -> TypeGuard[T]:
+def provides[T](value: object, base: type[T]) -> TypeGuard[T]:
     """Return whether an object has the members that a base class itself declares. Mocks and wrappers count."""
     return all(hasattr(value, name) for name in _members_of(cast(type, base)))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import uuid
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from rpcfw._core.custom_types.arrays import ArrayType, array_type
 from rpcfw._core.custom_types.classes import has_wire_format
@@ -13,8 +13,6 @@ from rpcfw._core.custom_types.described import described_of
 from rpcfw._core.custom_types.messages import MessageType, is_message, message_type
 from rpcfw._core.hints import class_of, unwrapped
 from rpcfw.errors import InterfaceError
-
-T = TypeVar("T")
 
 _ENCODED_AS_BASE = (list, tuple, set, frozenset, dict, uuid.UUID)
 """msgspec serializes subclasses of these classes without calling a hook."""
@@ -69,7 +67,7 @@ def on_registration(listener: Callable[[], None]) -> Callable[[], None]:
     return listener
 
 
-def register_type(
+def register_type[T](
     cls: type[T], wire_type: Any, *, encode: Callable[[T], Any], decode: Callable[[Any], T]
 ) -> None:
     """Allow a class in annotations, by converting its instances to and from a supported type.

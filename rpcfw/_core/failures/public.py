@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from rpcfw.errors import Code, RpcError
-
-E = TypeVar("E", bound=RpcError)
 
 INTERNAL_ERROR: Final = "internal server error"
 
@@ -54,21 +52,21 @@ def public_view(error: BaseException) -> PublicView | None:
     return view
 
 
-def with_view(error: E, view: PublicView | None) -> E:
+def with_view[E: RpcError](error: E, view: PublicView | None) -> E:
     """Set the public view of an error, and return the error."""
     if view is not None:
         error._public_view = view
     return error
 
 
-def with_advice(error: E, advice: str, separator: str = "; ") -> E:
+def with_advice[E: RpcError](error: E, advice: str, separator: str = "; ") -> E:
     """Append advice for the server's developer to the message of an error, and return the error."""
     view = PublicView(error.message, logging.INFO)
     error.message += f"{separator}{advice}"
     return with_view(error, view)
 
 
-def internal(error: E, *, is_logged: bool = False) -> E:
+def internal[E: RpcError](error: E, *, is_logged: bool = False) -> E:
     """Hide the message of an error that describes a bug in the server, and return the error.
 
     Args:

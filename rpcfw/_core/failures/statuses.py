@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import http
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from rpcfw._core.failures.public import PublicView, with_view
 from rpcfw.errors import Code, RpcError
-
-X = TypeVar("X", bound=BaseException)
 
 _CODE_OF: Final = {
     400: Code.INVALID_ARGUMENT,
@@ -37,7 +35,7 @@ class FileTooLarge(OSError):
     """Raised by `rpcfw.files.write_file` for data that exceeds its limit, which is the caller's error."""
 
 
-def translated(error: X, declared: tuple[type[Exception], ...] = ()) -> X | RpcError:
+def translated[X: BaseException](error: X, declared: tuple[type[Exception], ...] = ()) -> X | RpcError:
     """Return the `RpcError` for an undeclared exception that represents an HTTP status, or else the same exception."""
     if isinstance(error, (RpcError, *declared)):
         return error

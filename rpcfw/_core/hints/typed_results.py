@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TypeVar, cast
-
-T = TypeVar("T")
+from typing import cast
 
 
-def as_result(value: object, /) -> T:  # type: ignore[type-var]  # pyright: ignore[reportInvalidTypeVarUse]
+def as_result[T](value: object, /) -> T:  # type: ignore[type-var]  # pyright: ignore[reportInvalidTypeVarUse]
     """Return a value unchanged, with the type that its place requires, such as the method's return type.
 
     rpcfw converts an ORM row or a dict to the declared model, and reports a value that does not fit. A type checker

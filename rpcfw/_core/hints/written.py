@@ -18,10 +18,12 @@ def annotations_of(owner: Any) -> dict[str, Any]:
     Undefined names are returned as forward references.
     """
     annotations = get_annotations(owner, format=Format.FORWARDREF)
-    if not annotations and inspect.isroutine(owner) and hasattr(owner, "__wrapped__"):
+    if annotations or not inspect.isroutine(owner):
+        return annotations
+    if (wrapped := getattr(owner, "__wrapped__", None)) is not None:
         # `functools.wraps` copies `__annotate__` instead of `__annotations__`. If code has assigned the wrapped
         # function's `__annotations__` directly, the wrapper therefore has no annotations.
-        return annotations_of(owner.__wrapped__)
+        return annotations_of(wrapped)
     return annotations
 
 

@@ -12,7 +12,7 @@ import sys
 import typing
 from collections.abc import Callable, Iterator, Sequence
 from types import FrameType, FunctionType
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from rpcfw._core.checks.capabilities import Flag
 from rpcfw._core.hints import Namespace, class_bindings, is_protocol, namespace_of
@@ -34,9 +34,6 @@ from rpcfw._core.interface.spec import MethodsByName, MethodSpec, Offload, Servi
 from rpcfw._core.interface.versions.outline import members_in
 from rpcfw.errors import InterfaceError
 
-C = TypeVar("C", bound=type)
-F = TypeVar("F", bound=Callable[..., Any])
-
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*")
 _VERSION = re.compile(r"[0-9A-Za-z][0-9A-Za-z.+_-]*")
 RESERVED = ("service", "with_options")
@@ -47,9 +44,9 @@ _IGNORED_BASES: tuple[Any, ...] = (object, abc.ABC, typing.Generic, typing.Proto
 
 
 @overload
-def service(cls: C, /) -> C: ...
+def service[C: type](cls: C, /) -> C: ...
 @overload
-def service(name: str | None = None, /, *, version: str = "1.0") -> Callable[[C], C]: ...
+def service[C: type](name: str | None = None, /, *, version: str = "1.0") -> Callable[[C], C]: ...
 def service(name: Any = None, /, *, version: str = "1.0") -> Any:
     """Declare a class as a service, so that its public methods can be called remotely.
 
@@ -77,16 +74,16 @@ def service(name: Any = None, /, *, version: str = "1.0") -> Any:
             "apply it to the class that defines the method"
         )
 
-    def declare(cls: C) -> C:
+    def declare[C: type](cls: C) -> C:
         return _declare(cls, cls.__name__ if name is None else name, version, sys._getframe(1))
 
     return declare
 
 
 @overload
-def method(function: F, /) -> F: ...
+def method[F: Callable[..., Any]](function: F, /) -> F: ...
 @overload
-def method(
+def method[F: Callable[..., Any]](
     *,
     timeout_s: float | None = None,
     idempotent: bool = False,
@@ -136,7 +133,7 @@ def method(  # noqa: PLR0913  # one parameter per option
             f"@rpcfw.method({function!r}): options are keyword-only; use name={function!r} instead"
         )
 
-    def attach_options(function: F) -> F:
+    def attach_options[F: Callable[..., Any]](function: F) -> F:
         attach(function, options)
         _check_options_on_service(function)
         return function
@@ -144,20 +141,20 @@ def method(  # noqa: PLR0913  # one parameter per option
     return attach_options if function is None else attach_options(function)
 
 
-def idempotent(function: F) -> F:
+def idempotent[F: Callable[..., Any]](function: F) -> F:
     """Mark a method as safe to retry. This is short for ``@rpcfw.method(idempotent=True)``."""
     attach(function, MethodOptions(idempotent=True))
     _check_options_on_service(function)
     return function
 
 
-def local(function: F) -> F:
+def local[F: Callable[..., Any]](function: F) -> F:
     """Exclude a public method from the service, so that it cannot be called remotely."""
     attach(function, MethodOptions(local=True))
     return function
 
 
-def on_release(function: F) -> F:
+def on_release[F: Callable[..., Any]](function: F) -> F:
     """Mark a method as the cleanup hook of an object that is passed by reference. It cannot be called remotely.
 
     The hook runs once no peer holds a reference to the object and its calls have finished. It takes no arguments. A
@@ -239,7 +236,7 @@ def names_of_extensions(interface: type) -> set[str]:
     return names
 
 
-def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
+def _declare[C: type](cls: C, name: Any, version: Any, frame: FrameType) -> C:
     if not isinstance(cls, type):
         raise InterfaceError(
             f"@rpcfw.service was applied to {cls!r}, which is not a class; apply it to a class"

@@ -10,13 +10,11 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, Literal, NamedTuple, NoReturn
 
 from rpcfw._core.checks.capabilities import provides
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.markers import Marker
-
-M = TypeVar("M", bound=Marker)
 
 
 class CallKind(enum.Enum):
@@ -131,7 +129,7 @@ class MethodSpec:
         if not self.attribute:
             object.__setattr__(self, "attribute", self.name)
 
-    def marker(self, kind: type[M]) -> M | None:
+    def marker[M: Marker](self, kind: type[M]) -> M | None:
         """Return the method's marker of the given type, or None. If there are several, return the topmost one."""
         return next((marker for marker in self.markers if isinstance(marker, kind)), None)
 

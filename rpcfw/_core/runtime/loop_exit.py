@@ -36,7 +36,7 @@ class ExitHook:
             self._is_armed = False
             run_now(self._generator.aclose())
 
-    async def _wait_for_exit(self, loop: asyncio.AbstractEventLoop, pid: int) -> AsyncGenerator[None, None]:
+    async def _wait_for_exit(self, loop: asyncio.AbstractEventLoop, pid: int) -> AsyncGenerator[None]:
         try:
             yield
         finally:

@@ -7,12 +7,9 @@ owner handles the failure. A connection attempt that outlives its first caller i
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def shielded(shared: asyncio.Future[T]) -> asyncio.Future[T]:
+def shielded[T](shared: asyncio.Future[T]) -> asyncio.Future[T]:
     """Return a future with the outcome of `shared`. Cancelling it has no effect on `shared`."""
     if shared.done():
         return shared

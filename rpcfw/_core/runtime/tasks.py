@@ -7,12 +7,10 @@ import functools
 import inspect
 from collections.abc import Callable
 from contextvars import Context
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class HandlerTask(asyncio.Task[T]):
+class HandlerTask[T](asyncio.Task[T]):
     """An asyncio task that defers cancellation until its coroutine has started, so that `finally` blocks always run.
 
     If a task is cancelled before its first step, asyncio never enters the coroutine, so no `finally` block runs. If one

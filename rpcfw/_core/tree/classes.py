@@ -9,10 +9,7 @@ import functools
 import ipaddress
 import pathlib
 from collections.abc import Callable, Mapping
-from typing import Any, Literal, ParamSpec, TypeVar, cast
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any, Literal, cast
 
 _SENT_AS_TEXT = frozenset({"AnyUrl", "MongoDsn", "NatsDsn", "PostgresDsn", "NameEmail"})
 _DECORATOR_GROUPS = (
@@ -32,7 +29,7 @@ ADDRESSES_AND_PATHS = (
 )
 
 
-def per_class(function: Callable[P, T]) -> Callable[P, T]:
+def per_class[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Cache a function of classes. Unlike `functools.lru_cache` alone, this keeps its signature for type checkers."""
     return cast("Callable[P, T]", functools.lru_cache(maxsize=4096)(function))
 

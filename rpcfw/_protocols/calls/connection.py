@@ -96,7 +96,7 @@ class PooledConnection:
     next_stream: int
     session: PooledSession
     _opened: asyncio.Future[None]
-    _exit_hook: AsyncGenerator[None, None] | None = None
+    _exit_hook: AsyncGenerator[None] | None = None
 
     async def call(
         self,
@@ -226,7 +226,7 @@ class PooledConnection:
         if self._exit_hook is not None:
             run_now(self._exit_hook.aclose())
 
-    async def _wait_for_exit(self) -> AsyncGenerator[None, None]:
+    async def _wait_for_exit(self) -> AsyncGenerator[None]:
         try:
             yield
         finally:

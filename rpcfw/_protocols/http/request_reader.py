@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 import httptools
 
@@ -17,10 +17,8 @@ MAX_HEADERS: Final = 100
 # httptools accepts any number of leading zeros in Content-Length, but `int` rejects very long strings.
 _MAX_LENGTH_DIGITS: Final = 32
 
-T = TypeVar("T")
 
-
-class RequestEvents(Protocol[T]):
+class RequestEvents[T](Protocol):
     """The callbacks of a `RequestReader`. `T` is the object that represents one request."""
 
     def on_request(
@@ -36,7 +34,7 @@ class RequestEvents(Protocol[T]):
         """Handle the end of the request."""
 
 
-class RequestReader(Generic[T]):
+class RequestReader[T]:
     """Parses the requests on one connection. The methods whose names start with ``on_`` are called by httptools.
 
     Attributes:

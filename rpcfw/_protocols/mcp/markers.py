@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 
 from rpcfw._core.interface import MethodSpec, Schema
 from rpcfw._core.interface.spec import ContractMarker
 from rpcfw.errors import InterfaceError
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,128}")
 NAME_RULE: Final = "a tool's name must have 1 to 128 ASCII letters, digits, underscores, hyphens or dots"
@@ -43,7 +41,7 @@ class ToolMarker(ContractMarker):
         if type(self.max_items) is not int or self.max_items < 1:
             raise InterfaceError(f"{self!r}: max_items must be a positive integer, got {self.max_items!r}")
 
-    def __call__(self, marked: F, /) -> F:
+    def __call__[F: Callable[..., Any]](self, marked: F, /) -> F:
         # Marking a class would also expose the methods of its subclasses and of their other base classes.
         if isinstance(marked, type):
             raise InterfaceError(
@@ -60,9 +58,9 @@ class ToolMarker(ContractMarker):
 
 
 @overload
-def tool(function: F, /) -> F: ...
+def tool[F: Callable[..., Any]](function: F, /) -> F: ...
 @overload
-def tool(
+def tool[F: Callable[..., Any]](
     *,
     name: str | None = None,
     title: str | None = None,

@@ -16,7 +16,7 @@ import functools
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -28,7 +28,6 @@ from rpcfw._protocols.native.frame_writer import COPIED_BYTES, FrameWriter
 from rpcfw._protocols.native.wire.frames import REFERENCE
 from rpcfw.errors import InterfaceError, ProtocolError
 
-P = TypeVar("P", bound=Plan)
 Sent = list[tuple[int, Any]]
 """The references in a message: each new ID, or 0 if the receiver owns the object, and the object."""
 
@@ -241,7 +240,7 @@ class LinkedCodecs:
         linked.items_out = codec.items_out and self._items(codec.items_out)
         return linked
 
-    def _plan(self, plan: P) -> P:
+    def _plan[P: Plan](self, plan: P) -> P:
         decoders = [name for name in ("decode", "decode_small", "decode_record") if hasattr(plan, name)]
         changes: dict[str, Any] = {
             name: functools.partial(self._decode, getattr(plan, name)) for name in decoders

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf import any_pb2, empty_pb2, field_mask_pb2
 from google.protobuf.message import Message
@@ -16,8 +16,6 @@ from rpcfw._protocols.protobuf.converter import Direction
 from rpcfw._protocols.protobuf.forms import Forms
 from rpcfw._protocols.protobuf.messages import BOUND, AnyMessage, Empty, FieldMask
 from rpcfw._protocols.protobuf.method import _whole
-
-T = TypeVar("T")
 
 TYPE_PREFIX: Final = "type.googleapis.com/"
 _WELL_KNOWN: Final[dict[type, Any]] = {
@@ -40,7 +38,7 @@ def serialize(message: object) -> bytes:
         raise ValueError(f"cannot serialize {type(message).__qualname__}: {error}") from None
 
 
-def parse(data: bytes, cls: type[T]) -> T:
+def parse[T](data: bytes, cls: type[T]) -> T:
     """Return the generated dataclass or ``_pb2`` message in binary data. Raises ValueError if the data is invalid."""
     _, (_, decode) = _codec(cls)
     try:
@@ -56,7 +54,7 @@ def pack(message: object) -> AnyMessage:
     return AnyMessage(TYPE_PREFIX + name, serialize(message))
 
 
-def unpack(packed: AnyMessage | any_pb2.Any, cls: type[T]) -> T | None:
+def unpack[T](packed: AnyMessage | any_pb2.Any, cls: type[T]) -> T | None:
     """Return the message in an ``Any``, or None if it is not a `cls`. Raises ValueError if the data is invalid."""
     return parse(packed.value, cls) if packed.type_url.rpartition("/")[2] == _codec(cls)[0] else None
 

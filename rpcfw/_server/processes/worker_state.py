@@ -5,21 +5,19 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import is_async, local, offload_of, specs_of
 from rpcfw._core.interface.implementation.lineage import hooks_of, lineage_of, member_of
 from rpcfw.errors import InterfaceError
 
-F = TypeVar("F", bound=Callable[[Any], object])
-
 _ATTRIBUTE = "__rpcfw_on_process_start__"
 IN_POOL_CALL: ContextVar[bool] = ContextVar("rpcfw_in_pool_call", default=False)
 """Whether this code runs in an `in_process` method, as opposed to an import or a start hook."""
 
 
-def on_process_start(method: F) -> F:
+def on_process_start[F: Callable[[Any], object]](method: F) -> F:
     """Mark a method that runs once in each pool process, before the process handles calls.
 
     The server starts all of its pool processes before it listens. If the method raises an exception, startup fails.

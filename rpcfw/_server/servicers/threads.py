@@ -13,15 +13,12 @@ import queue
 import threading
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor, Future
-from typing import ParamSpec, TypeVar
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.thread_pool import Job, ThreadPool
 
 logger = get_logger("rpcfw")
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _LONG_WAIT_S = 5.0
 _lent_threads: set[_LentThread] = set()
@@ -91,7 +88,7 @@ class _LentThread(Executor):
         while (work := self._work.get()) is not None:
             work()
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future = Future[T]()
 
         def work() -> None:

@@ -60,7 +60,7 @@ class TrafficRules(ServerHooks):
         return Subscription(self._acquire)
 
     @contextlib.asynccontextmanager
-    async def server_lifespan(self) -> AsyncGenerator[None, None]:
+    async def server_lifespan(self) -> AsyncGenerator[None]:
         """Follow the rules while a server runs. `Server` enters this before it starts listening."""
         follower = self._acquire()
         try:

@@ -146,7 +146,7 @@ class StoreSource(CachedSource, abc.ABC):
             self.name, "", f"other writers changed the key during {_MAX_CONFLICTS} attempts; try again"
         )
 
-    async def changes(self) -> AsyncGenerator[None, None]:
+    async def changes(self) -> AsyncGenerator[None]:
         """Yield at the start, after each change, and when an outage begins or ends."""
         if self._tasks is None:
             self._tasks = self._start_watching()

@@ -94,7 +94,7 @@ class RedisIdempotencyStore:
         self._complete_since: int | None = None  # Redis's time since which no record can have been lost
 
     @contextlib.asynccontextmanager
-    async def server_lifespan(self) -> AsyncGenerator[None, None]:
+    async def server_lifespan(self) -> AsyncGenerator[None]:
         """Monitor Redis while a server runs, then disconnect. Raise ValueError if Redis is configured to evict keys."""
         self._users += 1
         tasks = self._server.follow_sentinels(lambda: None, new_rng())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from rpcfw._client.client import Client
 from rpcfw._core.call import outside_call
@@ -16,7 +16,6 @@ from rpcfw.naming.replicated.contract import RegistryLeader, Renewal
 if TYPE_CHECKING:
     from rpcfw.raft import Member
 
-T = TypeVar("T")
 
 _POLL_S = 0.05
 """The polling interval for leader changes, in case the leader hangs and is replaced during a request."""
@@ -47,7 +46,7 @@ class LeaderClient:
         self._clients = clients
         self._stubs = {address: client.stub(RegistryLeader) for address, client in clients.items()}
 
-    async def ask(self, question: Callable[[RegistryLeader], Awaitable[T]], patience_s: float) -> T:
+    async def ask[T](self, question: Callable[[RegistryLeader], Awaitable[T]], patience_s: float) -> T:
         """Send a request to the leader.
 
         Raises:

@@ -14,7 +14,7 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -30,7 +30,6 @@ from rpcfw.raft.services.server import _front
 from rpcfw.raft.services.state_machine import FORMAT, HEADER, RPC_ERROR, Outcome, ServiceMachine, result_of
 from rpcfw.transport import default_transports
 
-S = TypeVar("S")
 _Observed = dict[str, str]
 """The attributes of a member and the result of its last command, as text."""
 # The clock is moved by more than a year, so that dates and rounded times differ too.
@@ -43,7 +42,7 @@ _replay(sys.argv[1])
 """
 
 
-async def check_determinism(
+async def check_determinism[S](
     service: type[S],
     scenario: Callable[[S], Awaitable[object]],
     *,
@@ -139,7 +138,7 @@ class _Members:
 
         return handle
 
-    def _checked(self, step: Callable[[], S]) -> S:
+    def _checked[S](self, step: Callable[[], S]) -> S:
         if self.error is None:
             try:
                 return step()

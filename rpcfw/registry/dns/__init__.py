@@ -133,7 +133,7 @@ class DnsRegistry:
             f"add a DNS record for {self._name}, or use a writable registry, such as zeroconf://"
         )
 
-    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration]]:
         """Yield a service's registrations whenever they change. See `Registry.watch`."""
         return self._hub.watch(service)
 

@@ -125,7 +125,7 @@ class EtcdRegistry:
             )
         return self._lease_keeper.register(registration)
 
-    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration]]:
         """Yield a service's registrations whenever they change. Watchers of the same service share one stream."""
         return self._hub.watch(service)
 

@@ -13,7 +13,7 @@ import contextlib
 import json
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 import msgspec
@@ -25,8 +25,6 @@ from rpcfw.registry.remote import StoreUnavailable
 
 MAX_ANSWER_BYTES = 16 * 1024 * 1024
 """Maximum size of a response or a watch message."""
-
-T = TypeVar("T")
 
 
 class ResponseHeader(msgspec.Struct, frozen=True):
@@ -191,7 +189,7 @@ class EtcdGateway:
         self._session: aiohttp.ClientSession | None = None
         self._closed = False
 
-    async def ask(self, path: str, body: dict[str, Any], answer: type[T], *, once: bool = False) -> T:
+    async def ask[T](self, path: str, body: dict[str, Any], answer: type[T], *, once: bool = False) -> T:
         """Send a request to etcd and return the decoded response. With `once`, only one member is tried.
 
         Raises `EtcdRefusal` if etcd rejects the request, or `StoreUnavailable` if no cluster member responds.
@@ -208,7 +206,7 @@ class EtcdGateway:
                 self.leave(url)
         raise StoreUnavailable("; ".join(problems))
 
-    async def _ask_as_user(self, url: str, path: str, body: dict[str, Any], answer: type[T]) -> T:
+    async def _ask_as_user[T](self, url: str, path: str, body: dict[str, Any], answer: type[T]) -> T:
         """Send an authenticated request, retrying once with a new token if the token is rejected."""
         token = await self._token(url)
         try:
@@ -226,7 +224,7 @@ class EtcdGateway:
             lambda body: self._ask(url, "auth/authenticate", body, AuthenticateResponse)
         )
 
-    async def _ask(self, url: str, path: str, body: dict[str, Any], answer: type[T], token: str = "") -> T:
+    async def _ask[T](self, url: str, path: str, body: dict[str, Any], answer: type[T], token: str = "") -> T:
         async with (
             translated(url),
             asyncio.timeout(self._timeout_s),

@@ -146,7 +146,7 @@ class KubernetesRegistry:
             f"Kubernetes lists the pods that match the selector of the Service {self._name}"
         )
 
-    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration]]:
         """Yield a service's registrations whenever they change. See `Registry.watch`."""
         return self._hub.watch(service)
 

@@ -164,7 +164,7 @@ class ApiServer:
     @contextlib.asynccontextmanager
     async def _get(
         self, session: aiohttp.ClientSession, name: str, query: dict[str, str]
-    ) -> AsyncGenerator[aiohttp.ClientResponse, None]:
+    ) -> AsyncGenerator[aiohttp.ClientResponse]:
         headers = {"Accept": "application/json", "User-Agent": "rpcfw"}
         # Read the token for each request, because the kubelet rotates it.
         if self._account is not None:

@@ -130,7 +130,7 @@ class RedisRegistry:
         async with keeper.register(registration):
             yield
 
-    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration]]:
         """Yield a service's registrations whenever they change. Watchers of a service share one polling task."""
         return self._hub.watch(service)
 

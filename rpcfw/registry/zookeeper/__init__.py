@@ -136,7 +136,7 @@ class ZooKeeperRegistry:
         """Register a service for the duration of an `async with` block. See `Registry.register`."""
         return self._lease_keeper.register(registration)
 
-    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration]]:
         """Yield a service's registrations whenever they change. See `Registry.watch`."""
         return self._hub.watch(service)
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import dataclasses
 import random
 from collections.abc import Callable
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from rpcfw.testing._network.conditions import Delay, Latency, check_delays, check_probabilities, draw
 
-DiskCall: TypeAlias = Literal[
+type DiskCall = Literal[
     "create", "read", "write", "truncate", "fsync", "rename", "remove", "listdir", "fsync_dir"
 ]
 
@@ -28,7 +28,7 @@ class DiskOperation(NamedTuple):
     size: int = 0
 
 
-Hook: TypeAlias = Callable[[DiskOperation], object]
+type Hook = Callable[[DiskOperation], object]
 
 
 _READ, _WRITE = Latency(0.0001), Latency(0.00002)

@@ -6,7 +6,7 @@ The `disk` module handles file names and open files.
 from __future__ import annotations
 
 import random
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 SECTOR_BYTES = 512
 """The disk's sector size. Half of all partial writes end at a sector boundary, and the rest at a random offset."""
@@ -44,7 +44,7 @@ class Truncate(NamedTuple):
         del content[self.size :]
 
 
-Change: TypeAlias = Write | Truncate
+type Change = Write | Truncate
 
 
 class Inode:

@@ -14,6 +14,7 @@ import random
 import tempfile
 import time
 import weakref
+from collections.abc import Buffer
 
 try:
     import apsw
@@ -147,10 +148,10 @@ class _File:
                 return b""
             raise _sqlite_error(apsw.SQLITE_IOERR_READ, error) from error
 
-    def xWrite(self, data: bytes, offset: int) -> None:
+    def xWrite(self, data: Buffer, offset: int) -> None:
         crash_point(self._write_crash_point)
         try:
-            self._file.pwrite(data, offset)
+            self._file.pwrite(bytes(data), offset)
         except OSError as error:
             # After a crash, ignore the writes of a closing connection. A write to the WAL is a transaction, and must
             # fail.

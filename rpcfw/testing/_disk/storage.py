@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from typing import Any, TypeVar
+from typing import Any
 
 import rpcfw.storage  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw.storage.steps import SteppedStorage, Steps
 from rpcfw.testing._disk.disk import Disk
-
-T = TypeVar("T")
 
 
 class SimStorage(SteppedStorage):
@@ -34,7 +32,7 @@ class SimStorage(SteppedStorage):
         self._disk = disk
         self._waiting: deque[tuple[Steps[Any], asyncio.Future[Any]]] = deque()
 
-    async def _run_steps(self, steps: Steps[T]) -> T:
+    async def _run_steps[T](self, steps: Steps[T]) -> T:
         """Queue a storage operation and return its result. Operations run one at a time, in order.
 
         Each operation runs to completion, even if its caller is cancelled.

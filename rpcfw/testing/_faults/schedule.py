@@ -11,11 +11,11 @@ import math
 import random
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import Literal, TypeAlias, cast
+from typing import Literal, cast
 
-Kind: TypeAlias = Literal["crash", "partition", "one_way", "pause", "slow", "drift", "lossy", "duplicate"]
-Group: TypeAlias = tuple[str, ...]
-Targets: TypeAlias = Group | tuple[Group, Group]
+type Kind = Literal["crash", "partition", "one_way", "pause", "slow", "drift", "lossy", "duplicate"]
+type Group = tuple[str, ...]
+type Targets = Group | tuple[Group, Group]
 
 KINDS: tuple[Kind, ...] = ("crash", "partition", "one_way", "pause", "slow", "drift", "lossy")
 """The fault kinds that `random_schedule` uses by default."""

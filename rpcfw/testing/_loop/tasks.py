@@ -8,19 +8,18 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import weakref
-from collections.abc import AsyncGenerator, Coroutine, Generator, Iterator
-from typing import Any, TypeVar
+from collections.abc import AsyncGenerator, Coroutine, Iterator
+from typing import Any
 
 from rpcfw._core.runtime.tasks import HandlerTask
 from rpcfw.testing._loop.clock import SimHost, context_on, current_host, host_of
 from rpcfw.testing._loop.virtual import VirtualLoop
 
-T = TypeVar("T")
 _FEW_GENERATORS = 100
 """The number of garbage-collected generators that may accumulate before their entries are removed."""
 
 
-class SimFuture(asyncio.Future[T]):
+class SimFuture[T](asyncio.Future[T]):
     """A future with a reproducible hash, so that sets of futures iterate in the same order in every run."""
 
     __slots__ = ("_hash",)
@@ -35,7 +34,7 @@ class SimFuture(asyncio.Future[T]):
             return self._hash
 
 
-class SimTask(asyncio.Task[T]):
+class SimTask[T](asyncio.Task[T]):
     """A task that belongs to a simulated host and gets a reproducible hash and default name from the loop.
 
     `number` is the task's position in the loop's creation order.
@@ -43,7 +42,7 @@ class SimTask(asyncio.Task[T]):
 
     def __init__(
         self,
-        coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
+        coro: Coroutine[Any, Any, T],
         *,
         loop: VirtualLoop,
         name: object = None,
@@ -61,7 +60,7 @@ class SimTask(asyncio.Task[T]):
         return self._hash
 
 
-class SimHandlerTask(HandlerTask[T], SimTask[T]):
+class SimHandlerTask[T](HandlerTask[T], SimTask[T]):
     """A task that runs a request handler in a simulation. Unlike an eager task, it does not start immediately."""
 
     def _context_to_wait_in(self) -> contextvars.Context:

@@ -11,11 +11,11 @@ import hashlib
 import re
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 
-Detail: TypeAlias = str | int | float | bool | None
+type Detail = str | int | float | bool | None
 
 KEPT_EVENTS = 100_000
 """Default number of events in memory, about 60 MB."""
@@ -57,9 +57,9 @@ class Event(NamedTuple):
         return f"{self.time_s:.6f} {self.host or '*'} {self.kind} {self.text}{details}"
 
 
-_Fields: TypeAlias = tuple[int, float, str, str, str, Mapping[str, Detail]]
+type _Fields = tuple[int, float, str, str, str, Mapping[str, Detail]]
 """The fields of an event. The `Event` object is only created when it is read."""
-_Message: TypeAlias = tuple[int, float, str, str, str, int, str]
+type _Message = tuple[int, float, str, str, str, int, str]
 """The fields of a network message event, with the message ID and the peer in place of the details."""
 _MESSAGE_FIELDS: Final = 7
 """The length of a `_Message`, which distinguishes it from `_Fields`."""

@@ -6,13 +6,11 @@ It has no network or hosts. Use a `Simulation` if you need those.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from rpcfw.testing._loop.clock import START_S
 from rpcfw.testing._loop.loop import SimLoop
 from rpcfw.testing._loop.virtual import steady_garbage
-
-T = TypeVar("T")
 
 
 class VirtualClock:
@@ -32,7 +30,7 @@ class VirtualClock:
         """The virtual time since the clock was created, in seconds."""
         return self.loop.global_time() - START_S
 
-    def run(self, main: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, main: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine function in virtual time and return its result. The clock is not reset between calls.
 
         Raises:

@@ -15,7 +15,7 @@ import random
 import socket
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from rpcfw.testing._network.conditions import Conditions
 from rpcfw.testing._network.datagrams import SimDatagrams, UdpStack
@@ -25,8 +25,6 @@ from rpcfw.testing._network.medium import LOOPBACK_ADDRESS, Address, Medium, Net
 from rpcfw.testing._network.ports import ANY_ADDRESS
 from rpcfw.testing._network.tcp import TcpSocket, TcpStack
 
-P = TypeVar("P", bound=asyncio.BaseProtocol)
-D = TypeVar("D", bound=asyncio.DatagramProtocol)
 Group = str | Iterable[str]
 """The name of a host, or several names."""
 AddressInfo = tuple[int, int, int, str, Address]
@@ -203,7 +201,7 @@ class Network:
 
     # ------------------------------------------------------------------------------- event loop methods
 
-    async def create_connection(
+    async def create_connection[P: asyncio.BaseProtocol](
         self,
         host_name: str,
         protocol_factory: Callable[[], P],
@@ -267,7 +265,7 @@ class Network:
             await server.start_serving()
         return server
 
-    async def create_datagram_endpoint(
+    async def create_datagram_endpoint[D: asyncio.DatagramProtocol](
         self,
         host_name: str,
         protocol_factory: Callable[[], D],

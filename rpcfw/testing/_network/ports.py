@@ -5,14 +5,12 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
 ANY_ADDRESS = "0.0.0.0"
 _FIRST_FREE, _LAST_FREE = 32_768, 60_999  # the Linux ephemeral port range
 
 
-class Ports(Generic[T]):
+class Ports[T]:
     """A table that maps bound addresses and ports to their owners.
 
     As with `SO_REUSEPORT`, several owners can bind the same port if they all pass `share=True`.

@@ -6,14 +6,13 @@ An environment provides the registry's backend, and methods to connect to it and
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.registry.policy import Registry
 from rpcfw.registry.registration import Registration
 
-P_contra = TypeVar("P_contra", contravariant=True)
-Check = Callable[[P_contra], Awaitable[None]]
+type Check[P] = Callable[[P], Awaitable[None]]
 """A contract test. It takes a test environment and raises `AssertionError` on failure."""
 
 ORDERS = "shop.Orders"

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from rpcfw._core.codec.common.errors import PlacedError
 
-T = TypeVar("T")
 Convert = Callable[[Any], Any]
 Buffer = bytes | bytearray | memoryview
 Encoded = bytes | list[Buffer]
@@ -20,7 +19,7 @@ def joined(encoded: Encoded) -> bytes:
     return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
 
-def same(value: T) -> T:
+def same[T](value: T) -> T:
     """Return the value unchanged. Builders test for this function to leave out the steps that do nothing."""
     return value
 

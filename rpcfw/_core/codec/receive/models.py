@@ -196,7 +196,8 @@ def _validator_after_unions(node: Node) -> Convert:
 
 @per_node
 def _dataclass_validator(node: Node) -> Callable[..., object]:
-    return node.cls.__pydantic_validator__.validate_python
+    validate: Callable[..., object] = node.cls.__pydantic_validator__.validate_python
+    return validate
 
 
 def pydantic_reads_json(node: Node) -> bool:

@@ -13,7 +13,7 @@ import itertools
 import operator
 import sys
 from collections.abc import Callable, Iterable
-from typing import Any, ClassVar, Final, TypeAlias
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -47,10 +47,10 @@ FEW: Final = 16
 OTHER_CLASSES: Final = type(...)
 """The key of the rule for all classes that have no rule of their own. The class of `...` is only a sentinel."""
 
-Rule: TypeAlias = tuple[int, Any] | Callable[[Any], object] | None
+type Rule = tuple[int, Any] | Callable[[Any], object] | None
 """The condition for an object of an expected class: a kind of rule with its details, a function, or None."""
-Rules: TypeAlias = dict[type, Rule]
-Expected: TypeAlias = Rules | None
+type Rules = dict[type, Rule]
+type Expected = Rules | None
 """The classes that a value may have, each with its rule. None allows any value."""
 
 

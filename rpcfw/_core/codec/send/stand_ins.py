@@ -11,7 +11,7 @@ import datetime
 import enum
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from rpcfw._core.codec.common.core_schemas import adapter_of
 from rpcfw._core.codec.common.dumping import dump
@@ -27,14 +27,11 @@ from rpcfw._core.tree.classes import has_validators, is_secret_class, reads_inpu
 from rpcfw._core.tree.model_fields import mode_of_encoded
 from rpcfw._core.tree.traits import has_validator_note, is_encoded, is_table
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 ABSENT = object()
 _revealing = ContextVar("rpcfw_revealing", default=False)
 
 
-def revealing(convert: Callable[P, T]) -> Callable[P, T]:
+def revealing[**P, T](convert: Callable[P, T]) -> Callable[P, T]:
     """Wrap a conversion for a request, in which a secret that is passed for a plain field keeps its value."""
 
     def convert_revealing(*args: P.args, **kwargs: P.kwargs) -> T:

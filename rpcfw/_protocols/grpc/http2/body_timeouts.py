@@ -13,7 +13,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Iterable
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from rpcfw._protocols.http.connection import MIN_BODY_RATE
 
@@ -35,9 +35,6 @@ class Request(Protocol):
         ...
 
 
-_RequestT = TypeVar("_RequestT", bound=Request)
-
-
 @dataclasses.dataclass(slots=True)
 class _Body:
     """The size of a body at the last check, and its deadlines."""
@@ -47,20 +44,20 @@ class _Body:
     turn_by: float = math.inf
 
 
-class BodyTimeouts(Generic[_RequestT]):
+class BodyTimeouts[RequestT: Request]:
     """Finds the requests whose bodies have stalled."""
 
     __slots__ = ("_bodies", "_stall_s", "_traffic_bytes")
 
     def __init__(self, stall_s: float) -> None:
         self._stall_s = stall_s
-        self._bodies: dict[_RequestT, _Body] = {}  # the oldest first
+        self._bodies: dict[RequestT, _Body] = {}  # the oldest first
         self._traffic_bytes = 0  # at the last check
 
     def __len__(self) -> int:
         return len(self._bodies)
 
-    def expired(self, waiting: Iterable[_RequestT], traffic_bytes: int, now: float) -> list[_RequestT]:
+    def expired(self, waiting: Iterable[RequestT], traffic_bytes: int, now: float) -> list[RequestT]:
         """Return the requests that have timed out. Call this periodically.
 
         Args:

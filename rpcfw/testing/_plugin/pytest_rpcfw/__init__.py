@@ -17,7 +17,7 @@ import sys
 import traceback
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from rpcfw.testing._registry.fake import FakeRegistry
     from rpcfw.testing._simulation import Simulation
 
-InMemory: TypeAlias = "Callable[..., AbstractAsyncContextManager[Client]]"
+type InMemory = Callable[..., AbstractAsyncContextManager[Client]]
 
 _SIMULATION, _CLOCK, _MEMORY = "simulation", "virtual_clock", "rpcfw_memory"
 _FIXTURES = (_SIMULATION, _CLOCK, _MEMORY, "rpcfw_registry")
@@ -179,7 +179,7 @@ def _reject_dependent_fixtures(item: pytest.Function) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_generate_tests(metafunc: pytest.Metafunc) -> Generator[None, None, None]:
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> Generator[None]:
     """Wrap simulated async tests in sync functions, so that other plugins do not run them on their own event loops."""
     _wrap_if_simulated(metafunc.definition)
     return (yield)
