@@ -44,7 +44,8 @@ class CompiledCore(BuildHookInterface):  # type: ignore[type-arg]
 
     def _compile(self, *, in_place: bool) -> list[Path]:
         modules = [
-            Extension(f"rpcfw._core.speedups.{path.stem}", [str(path)]) for path in sorted(FOLDER.glob("*.c"))
+            Extension(f"rpcfw._core.speedups.{path.stem}", [str(path)], extra_compile_args=["-std=c23"])
+            for path in sorted(FOLDER.glob("*.c"))
         ]
         command = build_ext(Distribution({"name": "rpcfw", "ext_modules": modules}))
         command.inplace = False

@@ -29,7 +29,7 @@ def build(folder: Path, compiler: list[str], include: Path, suffix: str) -> None
         return
     for source, module in outdated.items():
         print(f"Compiling {source.name} ...", flush=True)
-        subprocess.run([*compiler, f"-I{include}", source, "-o", module], check=True)
+        subprocess.run([*compiler, "-std=c23", f"-I{include}", source, "-o", module], check=True)
 
 
 if __name__ == "__main__" and os.environ.get("RPCFW_CORE") != "plain":

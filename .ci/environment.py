@@ -87,7 +87,9 @@ def main(extra: str, name: str = ".venv") -> None:
         for each in included(extra, extras):
             (folder / f".installed-{each}").write_bytes(project)
     if not succeeds(python, ".ci/build_core.py"):
-        sys.exit("Could not compile the core. Set RPCFW_CORE=plain to use the pure-Python core.")
+        sys.exit(
+            "Could not compile the core. Install a C23 compiler such as GCC 16, or set RPCFW_CORE=plain."
+        )
     # With PYTHONDONTWRITEBYTECODE set, every process that a test starts would compile these again.
     succeeds(python, "-m", "compileall", "-q", "rpcfw", "codegen", "examples")
 

@@ -18,7 +18,7 @@ build() { # build FOLDER OPTIONS...: a copy of rpcfw with a core of its own
     cp -Rp rpcfw "$to" # the bytecode stays valid only if the sources keep their times
     rm -f "$to"/rpcfw/_core/speedups/*.so
     for module in rpcfw/_core/speedups/*.c; do
-        gcc -std=c11 -g -fPIC -shared -I"$include" "$@" "$module" -o "$to/${module%.c}$suffix"
+        gcc -std=c23 -g -fPIC -shared -I"$include" "$@" "$module" -o "$to/${module%.c}$suffix"
     done
 }
 

@@ -42,7 +42,7 @@ def linked_hosts(rtt_ms: float, mbit: float) -> Iterator[tuple[str, str]]:
     with tempfile.TemporaryDirectory() as folder:
         program = str(Path(folder, "delayline"))
         source = Path(__file__).with_name("delayline.c")
-        if subprocess.run(["cc", "-O2", "-o", program, source], check=False).returncode:
+        if subprocess.run(["cc", "-std=gnu23", "-O2", "-o", program, source], check=False).returncode:
             raise NetworkError(f"cc could not compile {source}; install the headers of libc and Linux")
         command = [program, "2", str(rtt_ms), str(mbit), str(max(rtt_ms, _MIN_QUEUE_MS))]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as line:

@@ -84,7 +84,16 @@ def compiled() -> ctypes.CDLL:
         )
     with tempfile.TemporaryDirectory() as folder:
         target = Path(folder) / "epoll.so"
-        command = [*compiler.split(), "-O2", "-shared", "-fPIC", "-o", str(target), str(_SOURCE)]
+        command = [
+            *compiler.split(),
+            "-std=gnu23",
+            "-O2",
+            "-shared",
+            "-fPIC",
+            "-o",
+            str(target),
+            str(_SOURCE),
+        ]
         subprocess.run(command, check=True, capture_output=True, text=True)
         library = ctypes.CDLL(str(target))
     library.serve.restype = ctypes.c_int

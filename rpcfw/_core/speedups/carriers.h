@@ -206,7 +206,7 @@ static PyObject *relay_throw(Relay *self, PyObject *const *arguments, Py_ssize_t
     return NULL;
 }
 
-static PyObject *relay_close(Relay *self, PyObject *Py_UNUSED(none)) {
+static PyObject *relay_close(Relay *self, PyObject *) {
     if (relay_runs(self)) return NULL;
     self->retired = 1;
     if (self->awaitable == NULL) Py_RETURN_NONE;
@@ -237,9 +237,9 @@ static PyObject *relay_add_done_callback(Relay *self, PyObject *args, PyObject *
     Py_RETURN_NONE;
 }
 
-static PyObject *relay_get_loop(Relay *self, PyObject *Py_UNUSED(none)) { return Py_NewRef(self->loop); }
-static PyObject *relay_result(Relay *Py_UNUSED(self), PyObject *Py_UNUSED(none)) { Py_RETURN_NONE; }
-static PyObject *relay_cancel(Relay *self, PyObject *Py_UNUSED(args), PyObject *Py_UNUSED(keywords)) {
+static PyObject *relay_get_loop(Relay *self, PyObject *) { return Py_NewRef(self->loop); }
+static PyObject *relay_result(Relay *, PyObject *) { Py_RETURN_NONE; }
+static PyObject *relay_cancel(Relay *self, PyObject *, PyObject *) {
     self->used = 1; /* the task raises CancelledError at its next step */
     Py_RETURN_FALSE;
 }
@@ -252,8 +252,8 @@ static PyObject *relay_getattro(PyObject *self, PyObject *name) {
     return PyObject_GetAttr(awaitable, name);
 }
 
-static PyObject *relay_running(Relay *self, void *Py_UNUSED(closure)) { return PyBool_FromLong(self->runs); }
-static PyObject *relay_suspended(Relay *self, void *Py_UNUSED(closure)) { return PyBool_FromLong(!self->runs); }
+static PyObject *relay_running(Relay *self, void *) { return PyBool_FromLong(self->runs); }
+static PyObject *relay_suspended(Relay *self, void *) { return PyBool_FromLong(!self->runs); }
 
 static PyMemberDef relay_members[] = {
     {"_asyncio_future_blocking", T_BOOL, offsetof(Relay, blocking), 0, NULL},

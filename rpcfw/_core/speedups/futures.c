@@ -31,7 +31,7 @@ static PyTypeObject Future_Type;
 
 HOLDS(Future, future, futures, value)
 
-static PyObject *futures_create(Futures *self, PyObject *Py_UNUSED(none)) {
+static PyObject *futures_create(Futures *self, PyObject *) {
     Future *future = PyObject_GC_New(Future, &Future_Type);
     if (future == NULL) return NULL;
     future->futures = (Futures *)Py_NewRef((PyObject *)self);
@@ -98,7 +98,7 @@ static PyObject *future_cancel(Future *self, PyObject *args, PyObject *keywords)
 }
 
 /* Return the result, or set the exception and return NULL. */
-static PyObject *future_result(Future *self, PyObject *Py_UNUSED(none)) {
+static PyObject *future_result(Future *self, PyObject *) {
     if (self->state == RETURNED) return Py_NewRef(self->value);
     if (self->state == FAILED)
         PyErr_SetObject((PyObject *)Py_TYPE(self->value), self->value);
@@ -115,13 +115,13 @@ static PyObject *future_exception(Future *self, PyObject *none) {
     Py_RETURN_NONE;
 }
 
-static PyObject *future_done(Future *self, PyObject *Py_UNUSED(none)) { return PyBool_FromLong(self->state != PENDING); }
-static PyObject *future_cancelled(Future *self, PyObject *Py_UNUSED(none)) {
+static PyObject *future_done(Future *self, PyObject *) { return PyBool_FromLong(self->state != PENDING); }
+static PyObject *future_cancelled(Future *self, PyObject *) {
     return PyBool_FromLong(self->state == CANCELLED);
 }
 
 /* A task looks up `get_loop` for every await. The futures share one method, so that no bound method is created. */
-static PyObject *future_get_loop(Future *self, void *Py_UNUSED(closure)) { return Py_NewRef(self->futures->get_loop); }
+static PyObject *future_get_loop(Future *self, void *) { return Py_NewRef(self->futures->get_loop); }
 static PyGetSetDef future_getters[] = {{"get_loop", (getter)future_get_loop, NULL, NULL, NULL}, {NULL}};
 
 static PyObject *future_add_done_callback(Future *self, PyObject *const *args, Py_ssize_t count, PyObject *names) {
@@ -138,7 +138,7 @@ static PyObject *future_add_done_callback(Future *self, PyObject *const *args, P
 
 static PyObject *future_await(PyObject *self) { return Py_NewRef(self); }
 
-static PySendResult future_send(Future *self, PyObject *Py_UNUSED(value), PyObject **to) {
+static PySendResult future_send(Future *self, PyObject *, PyObject **to) {
     if (self->state == PENDING) {
         self->blocking = 1;
         *to = Py_NewRef((PyObject *)self);
@@ -161,9 +161,9 @@ static PyObject *future_next(Future *self) {
     return NULL;
 }
 
-static PyObject *future_send_method(Future *self, PyObject *Py_UNUSED(value)) { return future_next(self); }
+static PyObject *future_send_method(Future *self, PyObject *) { return future_next(self); }
 
-static PyObject *future_throw(Future *Py_UNUSED(self), PyObject *const *arguments, Py_ssize_t count) {
+static PyObject *future_throw(Future *, PyObject *const *arguments, Py_ssize_t count) {
     if (count < 1) return PyErr_Format(PyExc_TypeError, "throw takes an exception");
     PyObject *error = arguments[count > 1 && arguments[1] != Py_None ? 1 : 0];
     if (PyExceptionClass_Check(error))
@@ -173,7 +173,7 @@ static PyObject *future_throw(Future *Py_UNUSED(self), PyObject *const *argument
     return NULL;
 }
 
-static PyObject *future_close(Future *Py_UNUSED(self), PyObject *Py_UNUSED(none)) { Py_RETURN_NONE; }
+static PyObject *future_close(Future *, PyObject *) { Py_RETURN_NONE; }
 
 static PyMemberDef future_members[] = {
     {"_asyncio_future_blocking", T_BOOL, offsetof(Future, blocking), 0, NULL},
@@ -248,7 +248,7 @@ static int wake(Future *future) {
     return status;
 }
 
-static PyObject *futures_wake(Futures *self, PyObject *Py_UNUSED(none)) {
+static PyObject *futures_wake(Futures *self, PyObject *) {
     PyObject *settled = self->settled, *next;
     Py_ssize_t count = PyList_GET_SIZE(settled);
     int may_nest = count > 1 ? PyDict_Contains(of_asyncio, nest_patched) : 0;
@@ -273,7 +273,7 @@ static PyObject *futures_wake(Futures *self, PyObject *Py_UNUSED(none)) {
     Py_RETURN_NONE;
 }
 
-static PyObject *futures_get_loop(Futures *self, PyObject *Py_UNUSED(none)) { return Py_NewRef(self->loop); }
+static PyObject *futures_get_loop(Futures *self, PyObject *) { return Py_NewRef(self->loop); }
 
 static PyMethodDef futures_methods[] = {
     {"get_loop", (PyCFunction)futures_get_loop, METH_NOARGS, NULL},

@@ -130,7 +130,7 @@ static inline Text text_of(PyObject *bytes) { return (Text){PyBytes_AS_STRING(by
 static inline PyObject *bytes_of(Text text) { return PyBytes_FromStringAndSize(text.at, text.size); }
 static inline PyObject *string_of(Text text) { return PyUnicode_DecodeASCII(text.at, text.size, NULL); }
 
-static PyObject *parse_headers(PyObject *Py_UNUSED(module), PyObject *data) {
+static PyObject *parse_headers(PyObject *, PyObject *data) {
     Head head;
     if (!PyBytes_CheckExact(data) || !parse_head(text_of(data), &head))
         return PyErr_Format(PyExc_ValueError, "the compiled core does not recognize this request");

@@ -72,7 +72,7 @@ static void http_clear_waiting(HttpRequests *self) {
     Py_CLEAR(self->task);
 }
 
-static PyObject *http_register_waiting(HttpRequests *self, PyObject *Py_UNUSED(none)) {
+static PyObject *http_register_waiting(HttpRequests *self, PyObject *) {
     if (self->waiting == NULL) Py_RETURN_NONE;
     int status = served_register(self->waiting, self->task);
     http_clear_waiting(self);
@@ -283,16 +283,16 @@ static PyObject *http_buffer_updated(HttpRequests *self, PyObject *count) {
     return status < 0 ? NULL : Py_NewRef(Py_None);
 }
 
-static PyObject *http_get_buffer(HttpRequests *self, PyObject *Py_UNUSED(size)) { return Py_NewRef(self->buffer); }
+static PyObject *http_get_buffer(HttpRequests *self, PyObject *) { return Py_NewRef(self->buffer); }
 
-static PyObject *http_take_incomplete(HttpRequests *self, PyObject *Py_UNUSED(none)) {
+static PyObject *http_take_incomplete(HttpRequests *self, PyObject *) {
     PyObject *incomplete = self->incomplete == NULL ? Py_NewRef(empty_bytes) : self->incomplete;
     self->incomplete = NULL;
     return incomplete;
 }
 
 /* The arguments are positional, because a proxy may open a connection for each request. */
-static int http_init(HttpRequests *self, PyObject *args, PyObject *Py_UNUSED(keywords)) {
+static int http_init(HttpRequests *self, PyObject *args, PyObject *) {
     PyObject *dispatch, *connection, *context, *buffer, *header_uses, *unregistered;
     if (!PyArg_ParseTuple(args, "O!OO!O!O!O!nn", &Dispatch_Type, &dispatch, &connection, &PyContext_Type, &context,
                           &PyMemoryView_Type, &buffer, &PyTuple_Type, &header_uses, &PySet_Type, &unregistered,

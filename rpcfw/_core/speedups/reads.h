@@ -138,7 +138,7 @@ static PyTypeObject Splitter_Type = {
 HOLDS(Receiver, receiver, loop, writer)
 
 /* Return the buffer for the next read. */
-static PyObject *receiver_buffer(Receiver *self, PyObject *Py_UNUSED(size)) {
+static PyObject *receiver_buffer(Receiver *self, PyObject *) {
     Splitter *reader = self->reader;
     if (reader == NULL) return PyErr_Format(PyExc_AttributeError, "the session has no reader yet");
     if (reader->body != Py_None || PyDict_GET_SIZE(reader->assemblies)) return call_method((PyObject *)reader, str_target);

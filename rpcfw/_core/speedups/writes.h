@@ -124,12 +124,12 @@ static int batcher_send(WriteBatcher *self, unsigned kind, unsigned flags, unsig
     return status < 0 || PyList_Append(self->queue, body) < 0 ? -1 : batcher_queued(self);
 }
 
-static PyObject *batcher_flush(WriteBatcher *self, PyObject *Py_UNUSED(none)) {
+static PyObject *batcher_flush(WriteBatcher *self, PyObject *) {
     if (batcher_write(self) < 0) return NULL;
     Py_RETURN_NONE;
 }
 
-static PyObject *batcher_schedule(WriteBatcher *self, PyObject *Py_UNUSED(none)) {
+static PyObject *batcher_schedule(WriteBatcher *self, PyObject *) {
     if (batcher_schedule_turn(self) < 0) return NULL;
     Py_RETURN_NONE;
 }
