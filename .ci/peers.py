@@ -1,7 +1,7 @@
 """Build the Dubbo and Kratos programs of tests/peers in .venv-tools/peers, unless their sources are unchanged.
 
-As root on Debian, the script installs the missing programs, as programs.py does. Go comes from conda-forge, because
-Debian 12's is too old. Otherwise the script names every missing program and fails, before it builds anything.
+It needs Go, a JDK and Maven. As root on Debian, it installs the other programs, as programs.py does. It names every
+missing program and fails before it builds anything.
 """
 
 from __future__ import annotations
@@ -15,21 +15,23 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from programs import CONDA_CREATE, TOOLS, apt_install, can_install_packages, install_tools
+from programs import TOOLS, apt_install, can_install_packages
 
 SOURCES = Path(__file__).resolve().parents[1] / "tests/peers"
 DUBBO_FILES = ["pom.xml", "src/**/*.java"]
 KRATOS_FILES = ["go.mod", "go.sum", "*.go"]
 DEBIAN_PROGRAMS = {
-    "mvn": ("Maven", "maven"),
-    "javac": ("a JDK, version 17 or later", "default-jdk-headless"),
     "ip": ("iproute2", "iproute2"),
     "unshare": ("util-linux", "util-linux"),
     "/usr/share/java/zookeeper.jar": ("ZooKeeper", "libzookeeper-java"),
 }
 """The name and the Debian package of each program, or of each file with an absolute path."""
-GO_PACKAGES = ["go-nocgo=1.26"]
-GO_ADVICE = "Go 1.26 or later: install it from https://go.dev/dl/ and add it to PATH"
+TOOLCHAINS = {
+    "go": "Go 1.27: install it from https://go.dev/dl/ and add it to PATH",
+    "javac": "JDK 25: install it from https://adoptium.net/ and add it to PATH",
+    "mvn": "Maven 3.10: install it from https://maven.apache.org/ and add it to PATH",
+}
+"""The advice for each program whose Debian package is too old."""
 
 
 def is_installed(program: str) -> bool:
@@ -41,16 +43,11 @@ def is_installed(program: str) -> bool:
 def require_programs() -> None:
     """Install the missing programs if possible, or exit with instructions for all of them."""
     missing = [entry for program, entry in DEBIAN_PROGRAMS.items() if not is_installed(program)]
-    has_go = is_installed("go")
-    if can_install_packages() and (has_go or is_installed("micromamba")):
-        if missing:
-            apt_install([package for _, package in missing])
-        if not has_go:
-            install_tools(TOOLS / "go", CONDA_CREATE, GO_PACKAGES)
-        return
+    if missing and can_install_packages():
+        apt_install([package for _, package in missing])
+        missing = []
     advice = [f"{name}: on Debian, run as root: apt-get install {package}" for name, package in missing]
-    if not has_go:
-        advice.append(GO_ADVICE)
+    advice += [text for program, text in TOOLCHAINS.items() if not is_installed(program)]
     if advice:
         sys.exit("\n  ".join(["The tests with Dubbo and Kratos need programs that are missing:", *advice]))
 
@@ -103,7 +100,6 @@ def update(name: str, patterns: list[str], build: Callable[[Path, Path], None]) 
 
 
 if __name__ == "__main__":
-    os.environ["PATH"] += f"{os.pathsep}{TOOLS / 'go/bin'}"
     os.environ["CGO_ENABLED"] = "0"
     require_programs()
     update("dubbo", DUBBO_FILES, build_dubbo)

@@ -63,7 +63,7 @@ CONDA_PACKAGES = ["consul=1.7.3", "grpcurl=1.9.3", "kubernetes-server=1.34"]
 """The programs from conda-forge that the tests use, as ``name=version``."""
 GLIBC_PACKAGES = ["sysroot_linux-64=2.39", "libstdcxx"]
 """The libraries for protobuf's conformance runner, which requires a newer glibc than Debian 12 has."""
-NODE_PACKAGES = ["nodejs=22"]
+NODE_PACKAGES = ["nodejs=26"]
 """The Node.js for MCP's conformance suite, which requires a newer one than Debian 12 has."""
 PYPI_PACKAGES = ["openapi-python-client==0.29.1"]
 """The Python programs that get their own environment, because they would hold back Typer and httpx."""

@@ -71,7 +71,7 @@ soak: env-test ## check that memory does not grow in real processes under load (
 
 ##@ More benchmarks
 bench bench-transports: export NO_SYSTEM_PACKAGES = 1
-bench: bench-env ## compare rpcfw with other frameworks in 25 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json; TARGETS=1 adds the performance targets; Django-Bolt requires PYTHON=python3.12 or later)
+bench: bench-env ## compare rpcfw with other frameworks in 25 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json; TARGETS=1 adds the performance targets)
 	@$(BENCH_ENV)/bin/python -m benchmarks --json $(RESULTS) $(PUBLISH) $(if $(TARGETS),--targets) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
 compare: env-base ## find regressions against RELEASE=COMMIT, with 266 loads and 500 bursts of one-way calls (Linux; ARGS=--help lists the options)
 	@$(RUN) benchmarks.regressions --release '$(RELEASE)' $(ARGS)

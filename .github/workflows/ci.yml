@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 90
     container:
       # The integration tests install Debian's servers, and need user namespaces.
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --security-opt seccomp=unconfined --security-opt apparmor=unconfined
     steps:
       - uses: actions/checkout@v5
@@ -25,6 +25,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - run: micromamba create --yes --prefix "$RUNNER_TEMP/tools" --channel conda-forge gcc=16 go-nocgo=1.27 openjdk=25 maven=3.10
+      - run: echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
       - run: git config --global --add safe.directory '*'
       - run: bash .ci/run --strict # publish.yml relies on this job, so every step must run
 
@@ -37,7 +39,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: make test
       - run: make demo
 
@@ -50,7 +52,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python -m pip install --editable ".[test]"
       - run: python -m pytest -m "not integration" tests/portability
       - run: python -m pytest -n auto tests/client tests/server tests/protocols

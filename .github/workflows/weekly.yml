@@ -32,7 +32,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v5
@@ -40,6 +40,11 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: git config --global --add safe.directory '*'
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: micromamba create --yes --prefix "$RUNNER_TEMP/tools" --channel conda-forge gcc=16
+      - run: echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
       - run: make test-lowest
 
   newest:
@@ -52,14 +57,19 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version: "3.15"
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: micromamba create --yes --prefix "$RUNNER_TEMP/tools" --channel conda-forge gcc=16
+      - run: echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
       - run: make test-newest
 
   long:
     runs-on: ubuntu-latest
     timeout-minutes: 300
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --security-opt seccomp=unconfined --security-opt apparmor=unconfined
     steps:
       - uses: actions/checkout@v5
@@ -69,6 +79,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - run: micromamba create --yes --prefix "$RUNNER_TEMP/tools" --channel conda-forge gcc=16
+      - run: echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
       - run: git config --global --add safe.directory '*'
       - run: make test-long
         env:

@@ -136,8 +136,8 @@ if TYPE_CHECKING:
     Ref = Annotated[T, "passed by reference"]
     """Passes an object by reference. The sender passes any implementation, and the receiver gets a proxy for it.
 
-    Type checkers treat ``Ref[File]`` as ``File``. If the interface is defined later in the module, or is the class that
-    is being defined, put its name in quotes or use ``from __future__ import annotations``.
+    Type checkers treat ``Ref[File]`` as ``File``. The interface may be defined later in the module, or be the class
+    that is being defined.
 
     Example:
         ```python
