@@ -118,19 +118,20 @@ def test_large_grpc_messages_finish_one_after_another(method):
     assert durations_s[4] < 0.75 * durations_s[9]
 
 
+@pytest.mark.parametrize("count", [8, 32])
 @pytest.mark.parametrize("window_bytes", [64 * KIB, MIB])
-def test_a_grpc_call_is_answered_if_downloads_use_up_the_window_of_the_connection(window_bytes):
+def test_a_grpc_call_is_answered_if_downloads_use_up_the_window_of_the_connection(window_bytes, count):
     async def scenario(link):
         peer = await Peer.open("tcp://far:7000", settings={ngh2.Setting.INITIAL_WINDOW_SIZE: 4 * MIB})
         peer.engine.set_local_window_size(window_bytes)
         download, store = codec_of(Shelf, "download"), codec_of(Shelf, "store")
         request = framed(download.encode_request((100_000, 32 * KIB, False)))
-        downloads = [peer.start(download.path, request) for _ in range(8)]
+        downloads = [peer.start(download.path, request) for _ in range(count)]
         peer.flush()
         await asyncio.sleep(1)
         async with asyncio.timeout(3 * ROUND_TRIP_S):
             assert (await peer.response(peer.start(store.path, framed(b"")))).code == "OK"
-        await asyncio.sleep(1)
+        await asyncio.sleep(count / 8)
         assert all(peer.streams[stream].body for stream in downloads)
         peer.close()
 
