@@ -36,7 +36,7 @@ async def authenticate(token: Annotated[str, fastapi.Depends(_bearer_token)]) ->
     """Return the caller's name."""
     try:
         claims = jwt.decode(
-            token, tokens.SECRET, [tokens.ALGORITHM], issuer=tokens.ISSUER, audience=tokens.AUDIENCE
+            token, tokens.KEY, [tokens.ALGORITHM], issuer=tokens.ISSUER, audience=tokens.AUDIENCE
         )
     except jwt.InvalidTokenError as error:
         raise fastapi.HTTPException(401, headers={"WWW-Authenticate": "Bearer"}) from error

@@ -15,6 +15,7 @@ ISSUER = "https://login.shop.example"
 AUDIENCE = "orders"
 
 _LIFETIME_S = 3600
+KEY = jwt.Key.load(SECRET, ALGORITHM)
 
 
 def token_for(case: Case) -> str | None:
@@ -22,4 +23,4 @@ def token_for(case: Case) -> str | None:
     if case.feature is not Feature.TOGETHER:
         return None
     claims = {"sub": "ada", "iss": ISSUER, "aud": AUDIENCE, "exp": int(time.time()) + _LIFETIME_S}
-    return jwt.encode(claims, SECRET, ALGORITHM)
+    return jwt.encode(claims, KEY, ALGORITHM)

@@ -12,6 +12,8 @@ import prometheus_client
 
 from benchmarks.production.workload import ALGORITHM, AUDIENCE, ISSUER, PUBLIC_KEY
 
+_KEY = jwt.Key.load(PUBLIC_KEY, ALGORITHM)
+
 USAGE: collections.Counter[str] = collections.Counter()
 _DURATIONS = prometheus_client.Histogram("call_duration_seconds", "", ["method", "status"], registry=None)
 durations = functools.cache(_DURATIONS.labels)
@@ -29,4 +31,4 @@ def authenticate(authorization: str) -> str | None:
 
 @functools.lru_cache(maxsize=4096)
 def _verify(token: str) -> dict[str, Any]:
-    return jwt.decode(token, PUBLIC_KEY, algorithms=[ALGORITHM], audience=AUDIENCE, issuer=ISSUER)
+    return jwt.decode(token, _KEY, algorithms=[ALGORITHM], audience=AUDIENCE, issuer=ISSUER)

@@ -53,4 +53,4 @@ NOTE: str = FIELDS["note"]
 def issue_token(audience: str = AUDIENCE) -> str:
     """Return a JWT that is valid for an hour."""
     claims = {"sub": FIELDS["user"], "roles": ["customer"], "iss": ISSUER, "aud": audience}
-    return jwt.encode({**claims, "exp": int(time.time()) + 3600}, _ISSUERS_KEY, ALGORITHM)
+    return jwt.encode({**claims, "exp": int(time.time()) + 3600}, jwt.Key.load(_ISSUERS_KEY, ALGORITHM))

@@ -23,7 +23,7 @@ async def hashed(password: str, stored: bytes = b"") -> bytes:
 @auth.requires()
 class Users(Service):
     def _with_token(self, row: UserRow) -> OneUser:
-        key = jwt.Key.load(self.secret, "HS256") if hasattr(jwt, "Key") else self.secret  # new in PyJWT 2.16
+        key = jwt.Key.load(self.secret, "HS256")
         token = jwt.encode({"sub": str(row.id), "exp": int(time.time()) + 86_400}, key, "HS256")
         return {"user": User(**vars(row), token=token)}
 

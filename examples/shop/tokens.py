@@ -40,7 +40,7 @@ def sign_token(private_key: str, name: str, roles: Sequence[str]) -> str:
         "aud": AUDIENCE,
         "exp": int(time.time()) + VALID_S,
     }
-    key = jwt.Key.load(private_key, ALGORITHM) if hasattr(jwt, "Key") else private_key  # new in PyJWT 2.16
+    key = jwt.Key.load(private_key, ALGORITHM)
     return jwt.encode(claims, key, ALGORITHM)
 
 

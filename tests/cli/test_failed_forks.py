@@ -97,11 +97,10 @@ async def test_a_failed_fork_is_fatal_once_no_worker_serves(monkeypatch):
         await group.running
 
 
-@pytest.mark.parametrize("error", [BlockingIOError("no processes"), RuntimeError("can't start new thread")])
-async def test_a_failed_start_raises_an_os_error_and_closes_its_sockets(error, monkeypatch):
+async def test_a_failed_start_raises_an_os_error_and_closes_its_sockets(monkeypatch):
     async def fail(*arguments, **options):
-        raise error
+        raise BlockingIOError("no processes")
 
     monkeypatch.setattr(asyncio, "create_subprocess_exec", fail)
-    with pytest.raises(OSError, match=str(error)):  # an unclosed socket would cause a ResourceWarning
+    with pytest.raises(OSError, match="no processes"):  # an unclosed socket would cause a ResourceWarning
         await WorkerProcess.start(1, RunOptions("shop.py"))

@@ -180,9 +180,9 @@ def test_another_protocol_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("query", ["", "?sentinel=main"])
-def test_the_name_of_the_server_is_verified_whatever_redis_py_does_by_default(query: str) -> None:
+def test_the_name_of_the_server_is_verified(query: str) -> None:
     client = open_clients(f"rediss://localhost{query}", 1.0).redis
-    assert client.connection_pool.connection_kwargs["ssl_check_hostname"] is True
+    assert client.connection_pool.make_connection().check_hostname is True
 
 
 def test_redis_py_url_options_can_disable_certificate_verification() -> None:

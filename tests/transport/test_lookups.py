@@ -4,6 +4,7 @@ import asyncio
 import queue
 import socket
 import threading
+from unittest import mock
 
 import pytest
 
@@ -103,8 +104,10 @@ async def test_the_lookup_is_repeated_unless_it_has_a_recent_late_answer(names, 
 
 async def test_an_outage_takes_one_thread_for_each_name_up_to_a_limit(names, monkeypatch):
     monkeypatch.setattr(lookups, "_MAX_THREADS", 10)
+    asked = mock.Mock(wraps=lookups._background_lookup)
+    monkeypatch.setattr(lookups, "_background_lookup", asked)
     attempts = [asyncio.create_task(resolve(f"shop{number // 3}.test", 7000)) for number in range(36)]
-    await until(lambda: len(names.threads) == 10)
+    await until(lambda: asked.call_count == 36 and len(names.threads) == 10)
     await asyncio.to_thread(int)
     names.finish("127.0.0.10")
     await until(lambda: sum(attempt.done() for attempt in attempts) == 30)

@@ -199,6 +199,7 @@ class DnsRegistry:
         request_backoff = Backoff(min(_FIRST_RETRY_S, min_ttl_s), min_ttl_s, _EARLY_BACKOFF)
         first_delay_s = request_backoff.next_s()
         failures = 0
+        task = asyncio.current_task()
         while True:
             was_requested = followed.requested.is_set()
             before = followed.endpoints
@@ -220,6 +221,8 @@ class DnsRegistry:
                     if self._name_for(service) == followed.finder.name:
                         self._publish(service, found.endpoints)
                 pause_s = max(min_ttl_s, min(found.ttl_s, self._options.max_ttl_s))
+            if task is not None and task.cancelling():
+                raise asyncio.CancelledError  # the lookup has swallowed the cancellation
             if not was_requested or followed.endpoints != before:
                 request_backoff.reset()
             jitter = 1.0 + _MAX_JITTER * rng.random()  # spread out the queries of different clients

@@ -26,6 +26,7 @@ KIND = pytest.mark.parametrize("kind", list(CallKind), ids=lambda kind: kind.val
 def eager_task(
     loop: asyncio.AbstractEventLoop, run: Any, *, context: Context | None = None, **named: Any
 ) -> asyncio.Task[Any]:
+    named.pop("eager_start", None)  # uvloop passes None, which would disable the eager start
     return asyncio.eager_task_factory(loop, run, context=context, **named)
 
 
