@@ -1,7 +1,9 @@
-# Commands for contributors. They need make and Python 3.15 or later. `make help` lists them, grouped by "##@".
+# Commands for contributors. They need make and Python 3.14 or later. `make help` lists them, grouped by "##@".
 # Keep each recipe to one line that works with GNU make 3.81 and /bin/sh, and put logic in a script in .ci/.
 
-PYTHON ?= python3
+PINNED_PYTHON := python$(shell cat .python-version)
+PYTHON ?= $(shell $(PINNED_PYTHON) -c "" 2>/dev/null && echo $(PINNED_PYTHON) || echo python3)
+PYTHONS ?= 3.14 3.15
 TESTERS ?= 2
 NODES ?= 3
 
@@ -14,7 +16,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo shop documents conduit test test-slow test-integration test-peers test-long test-stalled test-windows test-lowest test-newest test-newest-servers servers peers check docs build clean compare
+.PHONY: help demo shop documents conduit test test-slow test-integration test-peers test-long test-stalled test-windows test-lowest test-newest test-newest-servers test-all-pythons pythons servers peers check docs build clean compare
 
 ##@ Start here
 demo: env-http ## search servers are stopped, restarted and killed while every call succeeds (ARGS=--stay keeps the console up)
@@ -59,6 +61,10 @@ test-newest: ## the fast tests with the newest pydantic and msgspec, including p
 	@$(PYTHON) .ci/newest.py $(PARALLEL) $(ARGS)
 test-newest-servers: servers env-integration ## the integration tests of etcd, ZooKeeper, Redis, Valkey, PostgreSQL and nginx, on current versions
 	@$(BIN)/python .ci/newest_servers.py $(PARALLEL) $(ARGS)
+test-all-pythons: ## the fast tests on each version in PYTHONS
+	@$(PYTHON) .ci/pythons.py $(PYTHONS) -- $(PARALLEL) $(ARGS)
+pythons: ## show the interpreters that test-all-pythons uses
+	@$(PYTHON) .ci/pythons.py $(PYTHONS)
 servers: ## install the programs that test-integration needs (Debian packages only as root)
 	@$(PYTHON) .ci/programs.py tests
 peers: ## build the Java and Go programs that test-peers needs

@@ -12,8 +12,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-if sys.version_info < (3, 15):  # noqa: UP036 - this script is the first to run on the user's Python
-    sys.exit("rpcfw requires Python 3.15 or later. Select one with: make PYTHON=python3.15 ...")
+if sys.version_info < (3, 14):  # noqa: UP036 - this script is the first to run on the user's Python
+    sys.exit("rpcfw requires Python 3.14 or later. Select one with: make PYTHON=python3.14 ...")
 
 import importlib.util
 import tomllib

@@ -4,7 +4,7 @@
 #
 #   .ci/fuzz-core.sh MODULE [ITS ARGUMENTS]
 #
-# It needs gcc with its sanitizers (Debian: apt-get install gcc) and the headers of the Python in .venv.
+# It needs GCC 16 with its sanitizers and the headers of the Python in .venv.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 python=$PWD/.venv/bin/python

@@ -18,8 +18,7 @@ from pathlib import Path
 from environment import ROOT, uv_settings
 from programs import apt_install
 
-VERSION = "3.14"
-"""The newest Python for Windows that conda-forge was found to offer. Use the project's version once it is there."""
+VERSION = (ROOT / ".python-version").read_text().strip()
 FOLDER = ROOT / ".venv-windows"
 PYTHON = FOLDER / "python"
 WINDOWS_PYTHON = ["wine", PYTHON / "python.exe"]
@@ -85,11 +84,8 @@ def install_python() -> None:
     if not stamp.exists() or stamp.read_bytes() != project:
         uv = (Path(sys.executable).with_name("uv"), "pip", "install", "--quiet", "--python", sys.executable)
         target = ("--python-platform", "windows", "--python-version", VERSION)
-        folder = ("--target", PYTHON / "Lib/site-packages")
-        settings = uv_settings(Path(sys.executable))
-        # rpcfw is installed separately, because it requires a newer Python than `VERSION`.
-        run(*uv, *target, *folder, "--requirements", "pyproject.toml", "--extra", "test", **settings)
-        run(*uv, *folder, "--no-deps", "--editable", ".", **settings)
+        packages = ("--target", PYTHON / "Lib/site-packages", "--editable", ".[test]")
+        run(*uv, *target, *packages, **uv_settings(Path(sys.executable)))
         stamp.write_bytes(project)
 
 

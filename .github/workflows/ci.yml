@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 90
     container:
       # The integration tests install Debian's servers, and need user namespaces.
-      image: python:3.15-bookworm
+      image: python:3.14-bookworm
       options: --init --security-opt seccomp=unconfined --security-opt apparmor=unconfined
     steps:
       - uses: actions/checkout@v5
@@ -39,7 +39,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.15"
+          python-version: "3.14"
       - run: make test
       - run: make demo
 
@@ -52,7 +52,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.15"
+          python-version: "3.14"
       - run: python -m pip install --editable ".[test]"
       - run: python -m pytest -m "not integration" tests/portability
       - run: python -m pytest -n auto tests/client tests/server tests/protocols

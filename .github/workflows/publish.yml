@@ -22,7 +22,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.15"
+          python-version: "3.14"
       - run: python -m pip install 'cibuildwheel~=4.4' && python -m cibuildwheel --output-dir dist
       - uses: actions/upload-artifact@v4
         with:
@@ -37,7 +37,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.15"
+          python-version: "3.14"
       - name: Build the sdist and the pure-Python wheel
         run: python -m pip install build && RPCFW_CORE=plain python -m build
       - name: Check that the tag names the version

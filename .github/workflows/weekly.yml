@@ -32,7 +32,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:
-      image: python:3.15-bookworm
+      image: python:3.14-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v5
@@ -57,7 +57,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.15"
+          python-version: "3.14"
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
@@ -69,7 +69,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 300
     container:
-      image: python:3.15-bookworm
+      image: python:3.14-bookworm
       options: --init --security-opt seccomp=unconfined --security-opt apparmor=unconfined
     steps:
       - uses: actions/checkout@v5

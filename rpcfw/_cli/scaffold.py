@@ -197,7 +197,7 @@ _PROJECT = """\
 [project]
 name = "$name"
 version = "0.1.0"
-requires-python = ">=3.15"
+requires-python = ">=3.14"
 dependencies = ["rpcfw"]
 
 [project.optional-dependencies]

@@ -5,9 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NoReturn
 
-# `with` looks this name up first. With both names, the class would count as an `AbstractContextManager`.
-_FIRST_LOOKUP = "__exit__"
-
 
 class _RequiresAsyncWith(TypeError, AttributeError):
     """The TypeError that `with` raises. It is also an AttributeError, so that `hasattr` returns False."""
@@ -33,7 +30,8 @@ def async_only[C: type](*functions: str, otherwise: str = "") -> Callable[[C], C
     message = f"{own} requires `async with`; without asyncio, use {blocking}{otherwise}"
 
     def decorate(cls: C) -> C:
-        setattr(cls, _FIRST_LOOKUP, _Missing(message))
+        # `with` looks this name up first. With both names, the class would count as an `AbstractContextManager`.
+        setattr(cls, "__exit__", _Missing(message))  # noqa: B010  # type checkers reject an assignment
         return cls
 
     return decorate
