@@ -389,3 +389,59 @@ def test_each_byte_that_can_start_a_container_is_counted() -> None:
     heads = [byte for byte in range(256) if container_heads(bytes([byte]) * 100) == 100]
     assert heads == [*range(0x80, 0xA0), *range(0xDC, 0xE0)]
     assert container_heads(bytes(range(256))) == len(heads)
+
+
+class Tally(pydantic.BaseModel):
+    count: int
+
+
+@dataclasses.dataclass
+class Chain:
+    next: "Chain | None" = None
+    count: int = 0
+
+
+class Box(pydantic.BaseModel):
+    item: Any
+
+
+@dataclasses.dataclass
+class Crate:
+    item: Any
+
+
+type Nest = list[Nest] | int
+DEEP = b"\x91" * 1025 + b"\x01"
+
+
+@pytest.mark.parametrize(
+    ("declared", "message"),
+    [
+        (Any, DEEP),
+        (Nest, DEEP),
+        (pydantic.HttpUrl, DEEP),
+        (dict[Any, int], b"\x81" + DEEP + b"\x01"),
+        (Tally, b"\x81\xa5count" + DEEP),
+        (Box, b"\x81\xa4item" + DEEP),
+        (Crate, b"\x81\xa4item" + DEEP),
+        (list[Box], b"\x91\x81\xa4item" + DEEP),
+    ],
+    ids=lambda each: "deep" if isinstance(each, bytes) else str(each),
+)
+def test_the_depth_is_limited_although_the_stack_has_room(declared, message):
+    assert "nested too deeply" in refusal(plan_of(declared), message)
+
+
+def test_the_greatest_depth_is_accepted_and_stored_data_has_no_limit():
+    assert plan_of(Any).decode(DEEP[1:])
+    assert plan_of(Any).decode_stored(DEEP)
+
+
+def test_an_error_does_not_show_a_value_that_is_too_deep():
+    """Its `repr` takes a time that grows with the square of the depth."""
+    assert refusal(plan_of(int), DEEP) == "the value: expected `int`, got `array`"
+
+
+def test_an_invalid_value_at_a_great_depth_is_rejected_with_a_reason():
+    message = b"\x81\xa4next" * 900 + b"\x81\xa5count\xa1x"
+    assert "nested too deeply" in refusal(plan_of(Chain), message)

@@ -57,7 +57,7 @@ def test_an_old_core_does_not_run_where_a_new_one_cannot_be_compiled(core: Path)
 def planned(*arguments: str) -> list[str]:
     """Return the commands that make would run, ignoring the variables of the make that runs this test."""
     environment = {"PATH": os.environ["PATH"]}
-    command = ["make", "-n", *arguments]
+    command = ["make", "PYTHON=python3", "-n", *arguments]
     return subprocess.check_output(command, cwd=ROOT, env=environment, text=True).splitlines()
 
 

@@ -23,6 +23,7 @@ from rpcfw._core.codec.common.errors import (
 from rpcfw._core.codec.common.functions import Buffer, Convert
 from rpcfw._core.codec.limits.bounds import LIMITS, LimitError
 from rpcfw._core.codec.limits.costs import cost_model
+from rpcfw._core.codec.limits.depth import check_depth
 from rpcfw._core.codec.limits.msgpack import decode_untyped
 from rpcfw._core.codec.limits.prices import prices_of
 from rpcfw._core.hints.shape import REQUIRED
@@ -43,6 +44,7 @@ _MISSING_FIELD = re.compile(r"missing required field `([^`]+)`|\b(\w+): Field re
 _FIRST_MAP = re.compile(r"^((?:: )?(?:\[[^{]*)?)\{[^}].*")
 """Matches a shown value that is a map or a list with one, and captures the text before that map."""
 _MAX_PATH_LENGTH = 1 << 16
+_TOO_DEEP = "the message is nested too deeply; flatten it or send it as a stream"
 _MAX_SEARCHED_BYTES = 1 << 20
 _MAX_SHOWN_CHOICES = 12
 _MAX_SHOWN_ERRORS = 5
@@ -94,11 +96,14 @@ def explain_decoding(error: Exception, data: Buffer, decode: Convert, node: Node
                 "there is not enough memory to decode the message; send the data as a stream"
             )
         case RecursionError():
-            return MessageError("the message is nested too deeply; flatten it or send it as a stream")
+            return MessageError(_TOO_DEEP)
         case LimitError():
             return MessageTooLarge(str(error))
         case msgspec.ValidationError():
-            return _explain_msgspec(error, data, _with_search_budget(decode, node), node)
+            try:
+                return _explain_msgspec(error, data, _with_search_budget(decode, node), node)
+            except RecursionError:
+                return MessageError(_TOO_DEEP)
     if problems := _pydantic_problems(error):
         places = [f"{_dotted(problem['loc']) or 'the value'}: {problem['msg']}" for problem in problems]
         values = [_input_of(problem) for problem in problems]
@@ -302,6 +307,7 @@ def _locate(path: str, data: Buffer, decode: Convert) -> tuple[str, str]:
         return path, ""
     exact = ""
     try:
+        check_depth(data)
         value = message = msgspec.msgpack.decode(data)
         for name, index in _steps(path):
             key = name or (int(index) if index != _ANY_KEY else _invalid_key(value, message, path, decode))

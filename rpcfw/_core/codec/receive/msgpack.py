@@ -19,6 +19,7 @@ from rpcfw._core.codec.common.functions import Buffer, Convert, on_first_use, th
 from rpcfw._core.codec.common.marks import expose_marks, find_mark, without_marks
 from rpcfw._core.codec.common.packing import encode_value
 from rpcfw._core.codec.limits.costs import cost_model
+from rpcfw._core.codec.limits.depth import guarding_depth
 from rpcfw._core.codec.limits.msgpack import guarding_large, guarding_small
 from rpcfw._core.codec.limits.protobuf import counting_messages
 from rpcfw._core.codec.receive.compiled import quick_decoder
@@ -27,7 +28,19 @@ from rpcfw._core.codec.receive.explanations import explain_decoding
 from rpcfw._core.codec.receive.models import BUILT_IN, MARKED, validator_of
 from rpcfw._core.codec.receive.targets import decoder_of, is_substituted
 from rpcfw._core.speedups.choice import records
-from rpcfw._core.tree import Anything, Entries, Items, Model, Node, PydanticClass, Reach, Record, Union
+from rpcfw._core.tree import (
+    Anything,
+    Custom,
+    Entries,
+    Foreign,
+    Items,
+    Model,
+    Node,
+    PydanticClass,
+    Reach,
+    Record,
+    Union,
+)
 from rpcfw._core.tree.paths import nodes_at
 from rpcfw._core.tree.traits import holds_secrets, is_array
 
@@ -64,12 +77,21 @@ def decoders_of(node: Node, *, is_arguments: bool = False) -> Decoders:
     # limits are skipped: that decoder requires every field, so defaults cannot make the result large. A large message
     # is always checked first.
     decode_within_limits = counting_messages(node, guarding_small(costs, decode))
+    if node.holds(_takes_any_structure):
+        decode_within_limits = guarding_depth(decode_within_limits)
     small = with_outer_steps(decode_within_limits)
     any_size = guarding_large(costs, small)
     if node.holds(is_array):
         any_size = receiving_arrays(any_size)
     # If the type needs no limits, the guards have returned `decode` itself, so `small` can also decode stored data.
     return Decoders(any_size, small, small if decode_within_limits is decode else with_outer_steps(decode))
+
+
+def _takes_any_structure(node: Node) -> bool:
+    """Return whether msgspec decodes the data for a type without checking its structure."""
+    return (
+        isinstance(node, Anything | PydanticClass | Foreign | Custom) or node.is_alias or is_substituted(node)
+    )
 
 
 def _with_unset_fields(node: Node, decode: Convert, is_arguments: bool) -> Convert:

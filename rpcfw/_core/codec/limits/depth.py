@@ -1,0 +1,40 @@
+"""Limits how deeply a msgpack message may be nested.
+
+msgspec only stops at the end of the C stack, after tens of thousands of levels. Many operations on such a value, such
+as `repr`, take a time that grows with the square of its depth.
+"""
+
+from __future__ import annotations
+
+import msgpack
+
+from rpcfw._core.codec.common.functions import Buffer, Convert
+from rpcfw._core.codec.limits.msgpack import container_heads
+
+MAX_DEPTH = 1024
+"""The number of levels that fit on the stack of the msgpack library's parser."""
+
+
+def guarding_depth(decode: Convert) -> Convert:
+    """Wrap a decoder so that it raises RecursionError for a message with more than `MAX_DEPTH` levels."""
+
+    def decode_shallow(data: Buffer) -> object:
+        if len(data) > MAX_DEPTH:
+            check_depth(data)
+        return decode(data)
+
+    return decode_shallow
+
+
+def check_depth(data: Buffer) -> None:
+    """Raise RecursionError if a message has more than `MAX_DEPTH` levels."""
+    if container_heads(bytes(data)) <= MAX_DEPTH:
+        return
+    parser = msgpack.Unpacker(max_buffer_size=len(data))
+    parser.feed(data)
+    try:
+        parser.skip()
+    except msgpack.StackError:
+        raise RecursionError(f"the message has more than {MAX_DEPTH:,} levels") from None
+    except ValueError, msgpack.UnpackException:
+        pass  # the decoder reports a malformed message
