@@ -38,3 +38,61 @@ static PyObject *container_heads(PyObject *module, PyObject *message) {
     PyBuffer_Release(&view);
     return PyLong_FromSsize_t(count);
 }
+
+constexpr int MAX_MESSAGE_DEPTH = 1024; /* must match limits/depth.py */
+
+/* Skip the rest of a msgpack value that is no list or map. Return false if the message ends too early. */
+static inline bool skip_scalar(Input *in, unsigned head) {
+    /* For the heads from 0xc0: the bytes of a number or a short extension, or the type byte of a longer extension. */
+    static const unsigned char fixed_sizes[32] = {
+        [0x07] = 1, 1, 1,        /* ext 8 to ext 32 */
+        [0x0a] = 4, 8,           /* floats */
+        [0x0c] = 1, 2, 4, 8,     /* unsigned integers */
+        [0x10] = 1, 2, 4, 8,     /* signed integers */
+        [0x14] = 2, 3, 5, 9, 17, /* fixext */
+    };
+    /* For the same heads: the bytes of the length field of a binary value, an extension or a string. */
+    static const unsigned char length_sizes[32] = {[0x04] = 1, 2, 4, [0x07] = 1, 2, 4, [0x19] = 1, 2, 4};
+    if (head < 0x80 || head >= 0xe0) return true;
+    uint64_t size = head & 0x1f; /* fixstr */
+    if (head >= 0xc0) {
+        int width = length_sizes[head - 0xc0];
+        if (!has(in, (uint64_t)width)) return false;
+        size = take(in, width) + fixed_sizes[head - 0xc0];
+    }
+    if (!has(in, size)) return false;
+    in->at += size;
+    return true;
+}
+
+/* Return whether a msgpack message has more than MAX_MESSAGE_DEPTH levels. The decoder reports a malformed one. */
+static PyObject *is_too_deep(PyObject *, PyObject *message) {
+    Py_buffer view;
+    if (PyObject_GetBuffer(message, &view, PyBUF_SIMPLE) < 0) return NULL;
+    Input in = {view.buf, (const unsigned char *)view.buf + view.len};
+    uint64_t left = 1;                      /* the values that remain in the innermost container */
+    uint64_t outer_left[MAX_MESSAGE_DEPTH]; /* the same for each container around it */
+    int depth = 0;
+    bool is_exceeded = false;
+    while (has(&in, 1)) {
+        while (left == 0 && depth > 0) left = outer_left[--depth];
+        if (left == 0) break;
+        left--;
+        unsigned head = *in.at++;
+        if ((head & 0xe0) != 0x80 && (head & 0xfc) != 0xdc) {
+            if (!skip_scalar(&in, head)) break;
+            continue;
+        }
+        uint64_t count;
+        if (length(&in, head, 0x80, 0x0f, 0xde, 2, &count))
+            count *= 2; /* keys and values */
+        else if (!length(&in, head, 0x90, 0x0f, 0xdc, 2, &count))
+            break;
+        is_exceeded = depth == MAX_MESSAGE_DEPTH;
+        if (is_exceeded) break;
+        outer_left[depth++] = left;
+        left = count;
+    }
+    PyBuffer_Release(&view);
+    return PyBool_FromLong(is_exceeded);
+}

@@ -235,7 +235,8 @@ static Py_NO_INLINE PyObject *decoded_arguments(Input *in, const Shape *shape, i
     while (count < shape->count && read_key(in, shape, count) &&
            (values[count] = decoded(in, &shape->fields[count], depth + 1)) != NULL)
         count++;
-    if (count == shape->count) record = PyObject_Vectorcall((PyObject *)shape->cls, values, (size_t)count, NULL);
+    if (count == shape->count) /* without the test for 0, GCC warns that `values` is uninitialized */
+        record = PyObject_Vectorcall((PyObject *)shape->cls, count ? values : NULL, (size_t)count, NULL);
     while (count--) Py_DECREF(values[count]);
     return record;
 }
@@ -487,6 +488,7 @@ static PyMethodDef functions[] = {
     {"fields_of_model", (PyCFunction)fields_of_model, METH_FASTCALL, "Return the fields of a pydantic model as a dict."},
     {"if_exact", (PyCFunction)if_exact, METH_FASTCALL, "Pass a value to one of two functions, depending on its classes."},
     {"is_exact", (PyCFunction)is_exact, METH_FASTCALL, "Return whether a value has exactly the expected classes."},
+    {"is_too_deep", is_too_deep, METH_O, "Return whether a msgpack message has too many levels."},
     {"container_heads", container_heads, METH_O, "Count the bytes that may start a list or a map in msgpack."},
     {"json_counts", json_counts, METH_O, "Count the containers, commas and levels of a JSON document."},
     {"snapshot", (PyCFunction)snapshot, METH_FASTCALL, "Copy the mutable parts of a value."},

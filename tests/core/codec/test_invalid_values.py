@@ -18,6 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rpcfw._core.codec import MessageError, Plan, encode_value, plan_of, plan_of_arguments, plan_of_items
+from rpcfw._core.codec.limits import depth
 from rpcfw._core.codec.limits.bounds import LIMITS
 from rpcfw._core.codec.limits.msgpack import container_heads, count_msgpack
 from rpcfw._core.codec.receive.msgpack import decoders_of
@@ -418,6 +419,7 @@ DEEP = b"\x91" * 1025 + b"\x01"
     ("declared", "message"),
     [
         (Any, DEEP),
+        (Chain, b"\x81\xa4next" * 1025 + b"\xc0"),
         (Nest, DEEP),
         (pydantic.HttpUrl, DEEP),
         (dict[Any, int], b"\x81" + DEEP + b"\x01"),
@@ -435,6 +437,25 @@ def test_the_depth_is_limited_although_the_stack_has_room(declared, message):
 def test_the_greatest_depth_is_accepted_and_stored_data_has_no_limit():
     assert plan_of(Any).decode(DEEP[1:])
     assert plan_of(Any).decode_stored(DEEP)
+
+
+@pytest.mark.parametrize("is_too_deep", [depth.is_too_deep, depth._overflows_parser], ids=["core", "library"])
+def test_the_depth_is_found_behind_every_kind_of_value(is_too_deep):
+    sizes = (0, 1, 2, 4, 8, 15, 16, 31, 32, 300, 70_000)
+    values = [
+        None,
+        True,
+        1.5,
+        *(sign * 2**bits for sign in (1, -1) for bits in (0, 7, 8, 15, 16, 31, 32, 63)),
+    ]
+    for size in sizes:
+        heads = b"\x91" * size
+        values += [heads, "x" * size, msgspec.msgpack.Ext(1, heads), [0] * size]
+        values.append(dict.fromkeys(range(size)))
+    for value in [*map(msgspec.msgpack.encode, values), b"\xca\x91\x91\x91\x91"]:
+        assert not is_too_deep(b"\x92" + value + DEEP[2:])
+        assert is_too_deep(b"\x92" + value + DEEP[1:])
+        assert not any(is_too_deep(value[:end]) for end in range(6))
 
 
 def test_an_error_does_not_show_a_value_that_is_too_deep():

@@ -1,9 +1,7 @@
 """The part of msgpack that rpcfw uses; the package ships no types of its own."""
 
-from collections.abc import Callable
+from collections.abc import Buffer, Callable
 from typing import Any, NamedTuple
-
-from typing_extensions import Buffer
 
 class ExtType(NamedTuple):
     code: int
@@ -45,6 +43,11 @@ def unpackb(
     max_map_len: int = -1,
     max_ext_len: int = -1,
 ) -> Any: ...
+
+class Unpacker:
+    def __init__(self, *, max_buffer_size: int = ...) -> None: ...
+    def feed(self, next_bytes: Buffer) -> None: ...
+    def skip(self) -> None: ...
 
 class Packer:
     def pack_map_pairs(self, pairs: list[tuple[Any, Any]]) -> bytes: ...

@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgpack
 
 from rpcfw._core.codec.common.functions import Buffer, Convert
-from rpcfw._core.codec.limits.msgpack import container_heads
+from rpcfw._core.speedups.choice import records
 
 MAX_DEPTH = 1024
 """The number of levels that fit on the stack of the msgpack library's parser."""
@@ -19,22 +19,22 @@ def guarding_depth(decode: Convert) -> Convert:
     """Wrap a decoder so that it raises RecursionError for a message with more than `MAX_DEPTH` levels."""
 
     def decode_shallow(data: Buffer) -> object:
-        if len(data) > MAX_DEPTH:
-            check_depth(data)
+        if len(data) > MAX_DEPTH and is_too_deep(data):
+            raise RecursionError(f"the message has more than {MAX_DEPTH:,} levels")
         return decode(data)
 
     return decode_shallow
 
 
-def check_depth(data: Buffer) -> None:
-    """Raise RecursionError if a message has more than `MAX_DEPTH` levels."""
-    if container_heads(bytes(data)) <= MAX_DEPTH:
-        return
+def _overflows_parser(data: Buffer) -> bool:
     parser = msgpack.Unpacker(max_buffer_size=len(data))
     parser.feed(data)
     try:
         parser.skip()
-    except msgpack.StackError:
-        raise RecursionError(f"the message has more than {MAX_DEPTH:,} levels") from None
-    except ValueError, msgpack.UnpackException:
-        pass  # the decoder reports a malformed message
+    except (ValueError, msgpack.UnpackException) as error:  # the decoder reports a malformed message
+        return isinstance(error, msgpack.StackError)
+    return False
+
+
+is_too_deep = records.is_too_deep if records else _overflows_parser
+"""Returns whether a message has more than `MAX_DEPTH` levels."""

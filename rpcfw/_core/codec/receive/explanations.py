@@ -23,7 +23,7 @@ from rpcfw._core.codec.common.errors import (
 from rpcfw._core.codec.common.functions import Buffer, Convert
 from rpcfw._core.codec.limits.bounds import LIMITS, LimitError
 from rpcfw._core.codec.limits.costs import cost_model
-from rpcfw._core.codec.limits.depth import check_depth
+from rpcfw._core.codec.limits.depth import is_too_deep
 from rpcfw._core.codec.limits.msgpack import decode_untyped
 from rpcfw._core.codec.limits.prices import prices_of
 from rpcfw._core.hints.shape import REQUIRED
@@ -303,11 +303,10 @@ def _steps(path: str) -> list[tuple[str, str]]:
 
 def _locate(path: str, data: Buffer, decode: Convert) -> tuple[str, str]:
     """Return the path of an invalid value with its dict keys, and a suffix that shows the value, if it is found."""
-    if len(data) > _MAX_SEARCHED_BYTES:
+    if len(data) > _MAX_SEARCHED_BYTES or is_too_deep(data):
         return path, ""
     exact = ""
     try:
-        check_depth(data)
         value = message = msgspec.msgpack.decode(data)
         for name, index in _steps(path):
             key = name or (int(index) if index != _ANY_KEY else _invalid_key(value, message, path, decode))

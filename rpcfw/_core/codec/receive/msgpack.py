@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import graphlib
 from typing import NamedTuple
 
 import msgspec
@@ -77,7 +78,7 @@ def decoders_of(node: Node, *, is_arguments: bool = False) -> Decoders:
     # limits are skipped: that decoder requires every field, so defaults cannot make the result large. A large message
     # is always checked first.
     decode_within_limits = counting_messages(node, guarding_small(costs, decode))
-    if node.holds(_takes_any_structure):
+    if node.holds(_takes_any_structure) or _is_recursive(node):
         decode_within_limits = guarding_depth(decode_within_limits)
     small = with_outer_steps(decode_within_limits)
     any_size = guarding_large(costs, small)
@@ -85,6 +86,15 @@ def decoders_of(node: Node, *, is_arguments: bool = False) -> Decoders:
         any_size = receiving_arrays(any_size)
     # If the type needs no limits, the guards have returned `decode` itself, so `small` can also decode stored data.
     return Decoders(any_size, small, small if decode_within_limits is decode else with_outer_steps(decode))
+
+
+def _is_recursive(node: Node) -> bool:
+    """Return whether a type or one of its parts contains itself."""
+    try:
+        graphlib.TopologicalSorter({part: part.children for part in node.walk()}).prepare()
+    except graphlib.CycleError:
+        return True
+    return False
 
 
 def _takes_any_structure(node: Node) -> bool:
