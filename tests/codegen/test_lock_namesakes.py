@@ -205,8 +205,10 @@ def test_binding_a_variable_does_not_silently_renumber_the_items(project, deploy
         return LOCK.read_text()
 
     unbound = generate("U")
-    with pytest.raises(CodegenError, match=r"Rows\[~U\] is now Rows\[int\].*use Any"):
+    with pytest.raises(CodegenError, match=r"Rows\[TypeVar\] is now Rows\[int\].*use Any"):
         generate("int")
-    assert generate("typing.Any") == unbound.replace("~U", "Any")
-    LOCK.write_text(unbound.replace("~U", "int"))
+    assert generate("typing.Any") == unbound.replace("TypeVar", "Any")
+    LOCK.write_text(unbound.replace("TypeVar", "~U"))  # as 0.11.0 wrote it on Python 3.11
+    assert generate("U") == unbound
+    LOCK.write_text(unbound.replace("TypeVar", "int"))
     assert "repeated int64" in generate("int")

@@ -6,6 +6,7 @@ A slow machine therefore cannot cause a timeout.
 
 import asyncio
 import collections
+import concurrent.futures.thread
 import contextlib
 import functools
 import random
@@ -78,13 +79,18 @@ class SteppedLoop(asyncio.SelectorEventLoop):
         """Count the unfinished jobs of all executors."""
         with (
             mock.patch.object(ThreadPoolExecutor, "submit", self._counting(ThreadPoolExecutor.submit)),
+            mock.patch.object(concurrent.futures.thread, "_WorkItem", _MarkedItem),
             mock.patch.object(ProcessPool, "submit", self._counting(ProcessPool.submit)),
         ):
             yield
 
     def _counting(self, submit):
         def submit_and_count(executor, *args, **kwargs):
-            job = submit(executor, work := functools.partial(*args, **kwargs))
+            work = functools.partial(*args, **kwargs)
+            marker = set()
+            if isinstance(executor, ThreadPoolExecutor):
+                work.marker = marker
+            job = submit(executor, work)
             add_callback = job.add_done_callback
             self._jobs[executor] += 1
             unfinished = 0
@@ -101,14 +107,13 @@ class SteppedLoop(asyncio.SelectorEventLoop):
                     lambda job: (callback(job), self.is_closed() or self.call_soon_threadsafe(finish))
                 )
 
-            # The thread keeps the outcome until it drops `work`. A runner of `ThreadPool` has no outcome.
+            # The thread keeps the outcome until it drops the marker. A runner of `ThreadPool` has no outcome.
             if (
                 isinstance(executor, ThreadPoolExecutor)
                 and getattr(args[0], "__self__", None) is not executor
             ):
                 unfinished += 1
-                work.marker = set()  # it is freed after the arguments
-                weakref.finalize(work.marker, lambda: self.is_closed() or self.call_soon_threadsafe(finish))
+                weakref.finalize(marker, lambda: self.is_closed() or self.call_soon_threadsafe(finish))
             job.add_done_callback = add_counted_callback
             add_counted_callback(lambda job: None)
             # A cycle would keep the result alive. A pool thread may submit a job too.
@@ -128,6 +133,14 @@ class SteppedLoop(asyncio.SelectorEventLoop):
         elif not (ready := select(HANG_S)):
             raise TimeoutError(f"nothing has happened for {HANG_S} s")
         return ready
+
+
+class _MarkedItem(concurrent.futures.thread._WorkItem):
+    """Takes over the marker of a job's function, which the traceback of a failed job would keep alive."""
+
+    def __init__(self, future, task):
+        super().__init__(future, task)
+        self.marker = vars(task[0]).pop("marker")  # it is freed after the arguments
 
 
 class _Selector(selectors.DefaultSelector):

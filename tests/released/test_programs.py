@@ -83,6 +83,9 @@ def loops(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
     indirect=True,
 )
 @pytest.mark.usefixtures("loops")
+@pytest.mark.filterwarnings(
+    "ignore:'asyncio.iscoroutinefunction':DeprecationWarning:__main__"
+)  # a recorded program's own call
 @pytest.mark.parametrize(("release", "program"), [*cases()])
 def test_a_program_of_the_release_runs(script: Path) -> None:
     runpy.run_path(str(script), run_name="__main__")

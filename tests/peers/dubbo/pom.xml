@@ -7,7 +7,8 @@
   <version>1</version>
 
   <properties>
-    <dubbo.version>3.3.7</dubbo.version>
+    <!-- 3.3.7 no longer finds the methods of a handwritten interface; see docs/recipes/dubbo.md. -->
+    <dubbo.version>3.3.6</dubbo.version>
     <protobuf.version>4.36.2</protobuf.version>
     <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
