@@ -13,7 +13,9 @@ from examples.ports import free_url
 from rpcfw import raft
 from rpcfw.raft.services import attributes, values
 from rpcfw.raft.services.arguments import completed
+from rpcfw.raft.services.checkpoints import Checkpoints
 from rpcfw.raft.services.state_machine import ServiceMachine
+from rpcfw.raft.snapshots import Snapshots
 from tests.raft.test_replicated_deploys import simulated, version
 from tests.raft.test_replicated_state import machine_of
 
@@ -95,6 +97,29 @@ async def test_a_validator_migrates_the_state(tmp_path):
     await deploy(tmp_path, url, old, "open", old(500))
     await deploy(tmp_path, url, Migrating)
     assert await deploy(tmp_path, url, new) == [new(500)]
+
+
+async def test_a_graceful_stop_completes_the_snapshot_of_new_code(tmp_path, monkeypatch):
+    url, old = free_url(), account("cents")
+    await deploy(tmp_path, url, old, "open", old(500))
+    store, is_storing, is_stopping = Snapshots._store, asyncio.Event(), asyncio.Event()
+    stored = []
+
+    async def store_slowly(self, *saved):
+        is_storing.set()
+        await is_stopping.wait()
+        await store(self, *saved)
+        stored.append(saved)
+
+    async def finish_at_once(self, finish=Checkpoints.finish):
+        is_stopping.set()
+        await finish(self)
+        assert stored
+
+    monkeypatch.setattr(Snapshots, "_store", store_slowly)
+    monkeypatch.setattr(Checkpoints, "finish", finish_at_once)
+    async with raft.serve(bank(account("cents", "balance")), url, data=tmp_path):
+        await is_storing.wait()
 
 
 @pytest.mark.parametrize("has_field_lists", [True, False])

@@ -221,7 +221,9 @@ class Checkpoints:
         self._saver.is_stopping = True
         self._driver.monitor.is_stopping = True
         self._agreement.give_up("this member is stopping")
-        if (self._machine.commands_run or self._machine.attributes.needs_snapshot) and not self._keeps_log:
+        # A snapshot in progress has already cleared `needs_snapshot`, and stopping would cancel it.
+        is_needed = self._machine.attributes.needs_snapshot or self._snapshots.is_compacting
+        if (self._machine.commands_run or is_needed) and not self._keeps_log:
             try:
                 await self._snapshots.compact()
             except asyncio.CancelledError:
