@@ -7,8 +7,7 @@
   <version>1</version>
 
   <properties>
-    <!-- 3.3.7 no longer finds the methods of a handwritten interface; see docs/recipes/dubbo.md. -->
-    <dubbo.version>3.3.6</dubbo.version>
+    <dubbo.version>3.3.7</dubbo.version>
     <protobuf.version>4.36.2</protobuf.version>
     <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>

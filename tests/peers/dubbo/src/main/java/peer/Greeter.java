@@ -18,4 +18,26 @@ public interface Greeter {
 
     /** Answers each message with the same text in uppercase. */
     StreamObserver<StringValue> shout(StreamObserver<StringValue> replies);
+
+    // A provider only finds a method by its exact name in the .proto file. The consumer uses the names above.
+
+    default StringValue Hello(StringValue name) {
+        return hello(name);
+    }
+
+    default StringValue Find(StringValue name) {
+        return find(name);
+    }
+
+    default void Spell(StringValue name, StreamObserver<StringValue> letters) {
+        spell(name, letters);
+    }
+
+    default StreamObserver<StringValue> Join(StreamObserver<StringValue> name) {
+        return join(name);
+    }
+
+    default StreamObserver<StringValue> Shout(StreamObserver<StringValue> replies) {
+        return shout(replies);
+    }
 }
