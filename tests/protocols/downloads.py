@@ -39,6 +39,14 @@ class Files:
         self.calls += 1
         return FILLER * self._size
 
+    async def tagged(self) -> bytes:
+        rpcfw.set_reply_metadata({"edition": "1"})
+        return await self.whole()
+
+    async def announced(self) -> bytes:
+        rpcfw.grpc.send_headers()
+        return await self.whole()
+
     @rpcfw.http.get("/endless")
     async def endless(self) -> AsyncIterator[bytes]:
         self.calls += 1
@@ -87,8 +95,9 @@ class Download:
         engine.set_local_window_size(WINDOW_BYTES)
         headers = {":method": "GET", ":scheme": "http", ":authority": "localhost", ":path": f"/{method}"}
         body = b""
-        if protocol == "grpc":
+        if protocol in ("grpc", "grpc-web"):
             headers |= {":method": "POST", ":path": f"/Files/{method.title()}", **GRPC}
+            headers["content-type"] = f"application/{protocol}"
             headers["grpc-timeout"] = timeout_s and f"{timeout_s}S"
             body = framed(b"")
         engine.send_data(engine.send_request(encoded(headers)), body, end_stream=True)

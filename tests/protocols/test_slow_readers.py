@@ -135,6 +135,18 @@ async def test_a_stalled_reader_holds_memory_until_it_is_disconnected(address, p
         assert not await asyncio.to_thread(download.read_to, SIZE)
 
 
+@pytest.mark.one_loop
+@pytest.mark.parametrize("address", ["tcp"], indirect=True)
+@pytest.mark.parametrize(
+    ("protocol", "method"), [("grpc", "tagged"), ("grpc", "announced"), ("grpc-web", "whole")]
+)
+async def test_a_result_with_metadata_or_for_a_browser_has_the_stall_timeout(address, protocol, method):
+    async with serving(address) as site:
+        await site.request(protocol, method)
+        assert site.budget.used >= SIZE
+        await site.skip_until(lambda: site.budget.used == 0)
+
+
 @pytest.mark.parametrize("address", ["tcp"], indirect=True)
 @pytest.mark.parametrize("protocol", ["http1", "native"])
 async def test_the_unsent_end_of_a_result_holds_its_memory(address, protocol):
