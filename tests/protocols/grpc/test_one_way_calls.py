@@ -1,6 +1,7 @@
 """One-way calls over gRPC are delivered when their client closes or exits, or the client logs their loss."""
 
 import asyncio
+import gc
 
 import ngh2
 import pytest
@@ -190,6 +191,7 @@ OUTCOMES = {  # the server's script, the size of the argument, and the code in t
     "logged by rpcfw": (status(16, **{"rpcfw-executed": "false"}), 1, None),
     "error in the handler": (status(5), 1, "NOT_FOUND"),
     "slow handler": (lambda peer, stream: None, 1, "DEADLINE_EXCEEDED"),
+    "unknown reply": (lambda peer, stream: peer.respond(stream, RESPONSE, framed(b"\xff"), OK), 1, None),
 }
 
 
@@ -203,6 +205,8 @@ async def test_the_client_logs_the_failures_that_no_rpcfw_server_has_logged(name
         await asyncio.sleep(2)
     assert [f"t.Lab/note failed with {code}" in each for each in warnings(caplog)] == [True] * bool(code)
     assert "secret" not in caplog.text
+    gc.collect()
+    assert "never retrieved" not in caplog.text
 
 
 @pytest.mark.parametrize("headers", [GRPC, {**GRPC, "grpc-timeout": "1H"}], ids=["no timeout", "timeout"])
