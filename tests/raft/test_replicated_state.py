@@ -243,6 +243,41 @@ def test_a_removed_attribute_returns_with_its_shared_objects_until_it_expires():
     assert new.instance.best == []
 
 
+def shared_chain(depth):
+    """Return a machine that has a deeply nested document in two attributes."""
+    machine = machine_of(latest=dict[str, Any], history=list[dict[str, Any]])
+    chain = []
+    for _ in range(depth):
+        chain = [chain]
+    machine.instance.latest["chain"] = chain
+    machine.instance.history.append(machine.instance.latest)
+    return machine
+
+
+def test_the_snapshot_of_a_shared_document_grows_in_proportion_to_its_depth():
+    assert len(shared_chain(400).save()) < 3 * len(shared_chain(200).save())
+
+
+def test_the_end_of_the_deepest_document_stays_shared():
+    def end_of(chain):
+        while chain:
+            (chain,) = chain
+        return chain
+
+    saved, loaded = shared_chain(1010), shared_chain(0)
+    saved.instance.history.append({"end": end_of(saved.instance.latest["chain"])})
+    loaded.load(saved.save())
+    assert loaded.instance.history[0] is loaded.instance.latest
+    assert loaded.instance.history[1]["end"] is end_of(loaded.instance.latest["chain"])
+
+
+def test_an_object_stays_shared_inside_a_shared_tuple():
+    saved, loaded = (machine_of(pairs=list[tuple[str, list[int]]]) for _ in range(2))
+    saved.instance.pairs += [("a", [1])] * 2
+    loaded.load(saved.save())
+    assert loaded.instance.pairs[0][1] is loaded.instance.pairs[1][1]
+
+
 def test_versions_compare_the_fields_that_they_share():
     old, new = Column("shows", list[Show]), Column("shows", list[Premiere])
     paths = {each.path for each in old}

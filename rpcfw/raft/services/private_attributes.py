@@ -130,7 +130,7 @@ class _PrivateColumn(ValueColumn):
         self._models = models
         self._model_slots = slots
 
-    def place(self, at: int) -> Place:
+    def _root_place(self, at: int) -> Place:
         return [*self._models.place(self._model_slots[at].at), _PRIVATE, self._step]
 
 
