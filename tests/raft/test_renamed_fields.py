@@ -78,7 +78,7 @@ async def test_a_rename_keeps_the_data_until_both_names_have_been_declared(tmp_p
 async def test_unrelated_fields_need_one_start_with_both(tmp_path, make):
     url, old, new = free_url(), make("cents"), make("points")
     await deploy(tmp_path, url, old, "open", old(500))
-    with pytest.raises(ValueError, match="start once, stop gracefully"):
+    with pytest.raises(ValueError, match="start once, make a call, stop gracefully"):
         await deploy(tmp_path, url, new)
     await deploy(tmp_path, url, make("cents", "points"))
     assert await deploy(tmp_path, url, new) == [new()]
