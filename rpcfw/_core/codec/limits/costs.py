@@ -4,7 +4,7 @@ A small message can need a lot of memory, for example if it is a list of empty m
 defaults. Its price lets a receiver reject it before decoding it. Types are given as the nodes of `rpcfw._core.tree`.
 
 The prices cover what the size of a message does not limit: fields that the sender omits, and scalars that become larger
-objects. Integers, strings and dates are free. Prices are in bytes, measured on CPython 3.11, and rounded up where
+objects. Integers, strings and dates are free. Prices are in bytes, estimated for CPython 3.14, and rounded up where
 creating the object is slow. The module `prices.py` adds up the prices for a message.
 
 A field costs 16 to 96 bytes, even if the sender omits it. Up to a few KiB are charged for a mutable default, a
