@@ -1,6 +1,6 @@
 """Resolves annotations to types, for interfaces, codecs and generated code."""
 
-from rpcfw._core.hints.aliases import aliased, is_alias
+from rpcfw._core.hints.aliases import aliased, binds_in_order, is_alias
 from rpcfw._core.hints.annotations import (
     ARRAYS,
     MAPS,
@@ -47,6 +47,7 @@ __all__ = [
     "alternatives_of",
     "annotations_of",
     "arguments_of",
+    "binds_in_order",
     "class_bindings",
     "class_hints",
     "class_of",

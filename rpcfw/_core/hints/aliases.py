@@ -22,6 +22,19 @@ def aliased(declared: Any) -> Any:
     return completed(substitute(generic_value(alias), bindings))
 
 
+def binds_in_order(declared: Any) -> bool:
+    """Return whether an alias has an argument for each of its variables, in the order in which its value uses them.
+
+    msgspec assumes that. It would swap the arguments of `type Table[V, K] = dict[K, V]`, and it ignores defaults.
+    """
+    alias = get_origin(declared) or declared
+    parameters = alias.__type_params__
+    if not parameters:
+        return True
+    used = getattr(generic_value(alias), "__parameters__", ())
+    return used == parameters and len(get_args(declared)) == len(parameters)
+
+
 @functools.lru_cache(maxsize=4096)
 def generic_value(alias: Any) -> Any:
     """Return the value of a named alias, without substituting its type variables."""

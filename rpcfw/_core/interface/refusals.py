@@ -8,6 +8,7 @@ import collections
 import collections.abc
 import datetime
 import decimal
+import inspect
 import itertools
 import sys
 import types
@@ -69,6 +70,11 @@ def fix_for(node: Node) -> str:
         return "the type variable is unbound; bind it where its class is used, as in Page[Order]"
     if node.inner is typing.Self:
         return "use the name of the class"
+    if inspect.isroutine(node.inner) or inspect.isdatadescriptor(node.inner):
+        return (
+            "it is not a type; if a method or field hides a type of the same name, rename it, "
+            "or write the type with its module, as in datetime.date"
+        )
     if target is object:  # the annotation is not a class
         return "use a supported type, such as a dataclass, str, int or list[...]"
     if is_service(target):

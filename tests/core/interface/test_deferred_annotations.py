@@ -65,6 +65,27 @@ async def test_a_message_may_name_itself_and_a_type_checking_import(load, rpcfw_
         assert await client.stub(module.Echo).echo(message) == message
 
 
+async def test_a_struct_field_may_have_the_name_of_its_module(load, rpcfw_memory):
+    module = load("class Message(msgspec.Struct): decimal: decimal.Decimal", ECHO)
+    message = module.Message(Decimal(2))
+    async with rpcfw_memory(module.Echo()) as client:
+        assert await client.stub(module.Echo).echo(message) == message
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "class Message(msgspec.Struct): date: date",
+        "@dataclass\nclass Message:\n    day: date\n    @property\n    def date(self): ...",
+        "@rpcfw.service\nclass Message:\n    async def date(self) -> date: ...",
+    ],
+    ids=["field", "property", "method"],
+)
+def test_a_member_that_hides_a_type_is_reported_with_the_fix(load, source):
+    with pytest.raises(rpcfw.InterfaceError, match="hides a type of the same name, rename it"):
+        load("from datetime import date", source, ECHO)
+
+
 async def test_a_model_may_name_a_later_one(load, rpcfw_memory):
     module = load(
         "class Message(pydantic.BaseModel): part: Part\nclass Part(pydantic.BaseModel): size: int", ECHO

@@ -31,7 +31,7 @@ from rpcfw._core.codec.common.marks import PREFIX
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.receive.constraints import InputValidator, constraints_validator, has_constraints
 from rpcfw._core.codec.receive.explanations import steps_of
-from rpcfw._core.hints import is_as_written, set_annotations
+from rpcfw._core.hints import binds_in_order, is_as_written, set_annotations
 from rpcfw._core.hints.shape import REQUIRED, UNKNOWN, Shape
 from rpcfw._core.tree import (
     Choice,
@@ -140,7 +140,8 @@ def _msgspec_supports(node: Node) -> bool:
     """Return whether msgspec decodes and validates a type as it is."""
     if node.holds(_needs_substitute, Reach.OUTSIDE_MODELS):
         return False
-    with contextlib.suppress(TypeError, RecursionError):  # an unsupported or recursive alias
+    # These errors come from an unsupported or recursive alias, or from a Struct's field such as `uuid: uuid.UUID`.
+    with contextlib.suppress(TypeError, RecursionError, AttributeError):
         msgspec.msgpack.Decoder(node.declared)
         return True
     return False
@@ -154,7 +155,17 @@ def _needs_substitute(node: Node) -> bool:
         or is_iterable(node)
         or has_constraints(node)
         or (_is_plain_class(node) and not is_as_written(node.cls))
+        or _has_misread_alias(node)
     )
+
+
+def _has_misread_alias(node: Node) -> bool:
+    """Return whether msgspec would bind the wrong arguments to an alias around a type."""
+    while node.wrapped is not None:
+        if node.is_alias and not binds_in_order(node.declared):
+            return True
+        node = node.wrapped
+    return False
 
 
 def is_substituted(node: Node) -> bool:
