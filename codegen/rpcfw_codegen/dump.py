@@ -1,6 +1,6 @@
-"""Prints the schemas of a module, package or directory as JSON: `python -m rpcfw_codegen.dump TARGET`.
+"""Prints the schemas of a module, package or directory as JSON.
 
-`rpcfw check` runs this in a subprocess, because one interpreter cannot import two versions of the same module.
+`rpcfw check` runs `main` in a subprocess, because one interpreter cannot import two versions of the same module.
 
 Routes and access rules can be declared on the class that implements a service. No server runs here, so this module must
 infer which class is served. Where that is uncertain, it adds entries to the schema, from which `rpcfw check` prints
@@ -347,7 +347,7 @@ def as_json(services: list[Schema]) -> str:
 
 
 def main() -> None:
-    """Print the schemas or an error as JSON. Output from imported modules is redirected to stderr."""
+    """Print the schemas of the target in `sys.argv`, or an error, as JSON. Imported modules print to stderr."""
     output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # also for C libraries and child processes
     allows_stale_stubs.set(True)
@@ -360,7 +360,3 @@ def main() -> None:
         output.write(document.encode())
     atexit._run_exitfuncs()
     os._exit(0)  # a normal exit would wait for the threads that the modules started
-
-
-if __name__ == "__main__":
-    main()

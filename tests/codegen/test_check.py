@@ -288,3 +288,9 @@ def test_a_change_names_the_side_that_implements_the_service(
     removed, added = check(*saved_versions(project, REFERENCES, REFERENCES.replace(method, "other"))).findings
     assert f"old {callers} that call it" in removed.message
     assert f"old {owners} answer UNIMPLEMENTED" in added.message
+
+
+@pytest.mark.slow
+def test_a_module_loads_if_warnings_are_errors(versions: Project, monkeypatch) -> None:
+    monkeypatch.setenv("PYTHONWARNINGS", "error::RuntimeWarning")
+    assert [each["service"] for each in schemas_of("old/contract.py", versions.root)] == ["shop.Orders"]
