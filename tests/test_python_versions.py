@@ -3,13 +3,17 @@
 import asyncio
 import dataclasses
 import functools
+import inspect
+import typing
 
 import httpx
 import pytest
 
 import rpcfw
+import rpcfw.config
 import rpcfw.grpc
 import rpcfw.http
+import rpcfw.transactions
 from rpcfw._core.checks.function_bodies import returns_nothing, yields_nothing
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw.transport import MemoryTransport
@@ -155,3 +159,10 @@ def test_a_bare_yield_is_recognized(keyword, body, expected):
     body = body.replace("WAIT", "" if keyword == "def" else "await").replace("\n  ", "\n ").strip()
     exec(f"{keyword} guard():\n {body}", names := {})
     assert yields_nothing(names["guard"]) == expected
+
+
+@pytest.mark.parametrize("cls", [rpcfw.config.Config, rpcfw.transactions.Topic])
+def test_the_type_hints_of_a_generic_class_can_be_read(cls):
+    methods = [each for each in vars(cls).values() if inspect.isfunction(each)]
+    (variable,) = cls.__type_params__
+    assert any(variable.__name__ in repr(hints) for hints in [*map(typing.get_type_hints, methods)])

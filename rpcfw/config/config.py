@@ -5,7 +5,7 @@ starting process can fall back to a local copy of each source (see `copies.py`).
 etcd, and a *document* is the parsed content of one source.
 """
 
-from __future__ import annotations
+# With `from __future__ import annotations`, `typing.get_type_hints` would not find a class's type parameters.
 
 import asyncio
 import contextlib
