@@ -70,7 +70,7 @@ def fix_for(node: Node) -> str:
         return "the type variable is unbound; bind it where its class is used, as in Page[Order]"
     if node.inner is typing.Self:
         return "use the name of the class"
-    if inspect.isroutine(node.inner) or inspect.isdatadescriptor(node.inner):
+    if _may_be_member(node.inner):
         return (
             "it is not a type; if a method or field hides a type of the same name, rename it, "
             "or write the type with its module, as in datetime.date"
@@ -117,6 +117,13 @@ def fix_for(node: Node) -> str:
         "make it a dataclass, a msgspec.Struct, a pydantic model, a TypedDict or a NamedTuple, "
         "or use rpcfw.register_type"
     )
+
+
+def _may_be_member(annotation: object) -> bool:
+    """Return whether an annotation is a method, a property, a slot or a field's default, instead of a type."""
+    if inspect.isroutine(annotation) or inspect.isdatadescriptor(annotation):
+        return True
+    return isinstance(annotation, (*_SCALARS, *_TIMES))
 
 
 def _is_session(cls: type) -> bool:

@@ -78,8 +78,9 @@ async def test_a_struct_field_may_have_the_name_of_its_module(load, rpcfw_memory
         "class Message(msgspec.Struct): date: date",
         "@dataclass\nclass Message:\n    day: date\n    @property\n    def date(self): ...",
         "@rpcfw.service\nclass Message:\n    async def date(self) -> date: ...",
+        "@dataclass\nclass Message:\n    data: bytes\n    bytes: int = 0",
     ],
-    ids=["field", "property", "method"],
+    ids=["field", "property", "method", "default"],
 )
 def test_a_member_that_hides_a_type_is_reported_with_the_fix(load, source):
     with pytest.raises(rpcfw.InterfaceError, match="hides a type of the same name, rename it"):

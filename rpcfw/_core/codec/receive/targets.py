@@ -140,7 +140,8 @@ def _msgspec_supports(node: Node) -> bool:
     """Return whether msgspec decodes and validates a type as it is."""
     if node.holds(_needs_substitute, Reach.OUTSIDE_MODELS):
         return False
-    # These errors come from an unsupported or recursive alias, or from a Struct's field such as `uuid: uuid.UUID`.
+    # These errors come from an unsupported or recursive alias, or from a Struct with `uuid: uuid.UUID`, where the
+    # field's slot hides the module.
     with contextlib.suppress(TypeError, RecursionError, AttributeError):
         msgspec.msgpack.Decoder(node.declared)
         return True
