@@ -243,6 +243,20 @@ def test_a_removed_attribute_returns_with_its_shared_objects_until_it_expires():
     assert new.instance.best == []
 
 
+def test_an_expired_attribute_does_not_join_the_objects_that_it_once_shared():
+    types = {"shows": dict[int, Show], "queue": list[Show]}
+    first, second, third = machine_of(**types, best=list[Show]), machine_of(**types), machine_of(**types)
+    first.instance.shows[1] = show = Show(5)
+    first.instance.queue.append(show)
+    first.instance.best.append(show)
+    second.load(first.save())
+    second.instance.queue[0] = Show(7)
+    later = second.attributes.clock() + 31 * 86400
+    second.attributes.clock = lambda: later
+    third.load(second.save())
+    assert (third.instance.shows[1].capacity, third.instance.queue[0].capacity) == (5, 7)
+
+
 def shared_chain(depth):
     """Return a machine that has a deeply nested document in two attributes."""
     machine = machine_of(latest=dict[str, Any], history=list[dict[str, Any]])
@@ -271,11 +285,42 @@ def test_the_end_of_the_deepest_document_stays_shared():
     assert loaded.instance.history[1]["end"] is end_of(loaded.instance.latest["chain"])
 
 
-def test_an_object_stays_shared_inside_a_shared_tuple():
-    saved, loaded = (machine_of(pairs=list[tuple[str, list[int]]]) for _ in range(2))
-    saved.instance.pairs += [("a", [1])] * 2
+@pytest.mark.parametrize("depth", [0, 30])
+def test_an_object_stays_shared_inside_a_shared_tuple(depth):
+    declared, value = list[tuple[str, list[int]]], [("a", [1])] * 2
+    for _ in range(depth):
+        declared, value = list[declared], [value]
+    saved, loaded = (machine_of(pairs=declared) for _ in range(2))
+    saved.instance.pairs += value
     loaded.load(saved.save())
-    assert loaded.instance.pairs[0][1] is loaded.instance.pairs[1][1]
+    pairs = loaded.instance.pairs
+    for _ in range(depth):
+        (pairs,) = pairs
+    assert pairs[0][1] is pairs[1][1]
+
+
+def test_items_stay_shared_if_their_shared_container_changes_its_type():
+    saved = machine_of(queue=list[Show], batches=list[list[Show]])
+    loaded = machine_of(queue=list[Show], batches=list[tuple[Show, ...]])
+    saved.instance.queue.append(Show(1))
+    saved.instance.batches.append(saved.instance.queue)
+    loaded.load(saved.save())
+    assert loaded.instance.batches[0][0] is loaded.instance.queue[0]
+
+
+@dataclasses.dataclass(eq=False)
+class Job:
+    name: str
+
+
+def test_a_removed_attribute_does_not_separate_the_shared_objects_of_others():
+    types = {"by_id": dict[int, Job], "queue": list[Job]}
+    first, second, third = machine_of(**types, legacy=list[int]), machine_of(**types), machine_of(**types)
+    first.instance.legacy.append(1)
+    second.load(first.save())
+    second.instance.queue.append(second.instance.by_id.setdefault(1, Job("print")))
+    third.load(second.save())
+    assert third.instance.queue[0] is third.instance.by_id[1]
 
 
 def test_versions_compare_the_fields_that_they_share():
