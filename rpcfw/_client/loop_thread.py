@@ -60,9 +60,8 @@ class LoopThread:
 
         A call with a stream passes `on_end`, which runs when the coroutine has ended for any reason.
         """
-        self._check_process()
-        with self._lock:  # prevents a race with `close`
-            loop = self._running_loop()
+
+        def submit(loop: asyncio.AbstractEventLoop) -> Future[T] | ThreadCall[T]:
             if on_end is not None:
                 self._must_keep_order = True
             if loop.get_task_factory() is None:
@@ -73,13 +72,16 @@ class LoopThread:
                 future.add_done_callback(on_end)
             return future
 
+        return self._with_loop(submit)
+
     def start[T](self, make: Work[T]) -> Future[T]:
         """Schedule a coroutine, and return a future that any thread can pass to `result`."""
-        self._check_process()
-        with self._lock:  # prevents a race with `close`
-            loop = self._running_loop()
+
+        def submit(loop: asyncio.AbstractEventLoop) -> Future[T]:
             self._must_keep_order = True
             return start_in_loop(make(), loop)
+
+        return self._with_loop(submit)
 
     def result[T](self, future: Future[T]) -> T:
         """Wait for a future from `start`, unless the thread that would finish it no longer runs."""
@@ -118,9 +120,20 @@ class LoopThread:
 
     def loop(self) -> asyncio.AbstractEventLoop:
         """Return the event loop, starting it if necessary."""
+        return self._with_loop(lambda loop: loop)
+
+    def _with_loop[T](self, function: Callable[[asyncio.AbstractEventLoop], T]) -> T:
+        """Call a function with the running loop, which `close` cannot take away meanwhile."""
         self._check_process()
-        with self._lock:
-            return self._running_loop()
+        # In Python 3.14, `with` keeps a lock forever if a signal handler raises just after it has been acquired.
+        try:
+            self._lock.acquire()
+            return function(self._running_loop())
+        finally:
+            try:  # noqa: SIM105  # a signal handler could also raise inside `suppress`
+                self._lock.release()
+            except RuntimeError:  # the wait for the lock was interrupted
+                pass
 
     def _is_inherited(self) -> bool:
         """Return whether the loop belongs to a parent process."""

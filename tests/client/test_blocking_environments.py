@@ -306,6 +306,41 @@ def test_a_signal_handler_can_call_a_busy_client(port, work):
     run(port, program, host="127.0.0.1")
 
 
+@pytest.mark.slow
+@pytest.mark.posix(reason="setitimer")
+@pytest.mark.parametrize("work", ["thread.loop()", "stub.add(1, 1)"])
+def test_the_exception_of_a_signal_handler_does_not_block_other_threads(port, work):
+    program = f"""
+        import signal, warnings
+        from concurrent.futures import ThreadPoolExecutor
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+        class Interrupted(Exception):
+            pass
+        def interrupt(*_):
+            raise Interrupted
+        def keep_working():
+            while True:
+                {work}
+        sys.unraisablehook = lambda _: signal.setitimer(signal.ITIMER_REAL, 0.0001)
+        with ThreadPoolExecutor(1) as pool, rpcfw.blocking.connect(URL) as client:
+            stub = client.stub(Adder)
+            thread = client._loop_thread
+            stub.add(1, 1)
+            signal.signal(signal.SIGALRM, interrupt)
+            for step in range(1000):
+                try:
+                    signal.setitimer(signal.ITIMER_REAL, 0.0001 + step * 3e-7)
+                    keep_working()
+                except Interrupted:
+                    pass
+            try:
+                print(pool.submit(stub.add, 1, 2).result(30), flush=True)
+            finally:
+                os._exit(0)  # the pool's thread may be blocked
+    """
+    assert run(port, program, host="127.0.0.1") == "3"
+
+
 @pytest.mark.integration
 @pytest.mark.posix(reason="greenlets cannot patch the event loop of Windows")
 @pytest.mark.parametrize("patch", [GEVENT, EVENTLET], ids=["gevent", "eventlet"])
