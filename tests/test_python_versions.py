@@ -8,6 +8,7 @@ import typing
 
 import httpx
 import pytest
+from google.protobuf.wrappers_pb2 import BytesValue
 
 import rpcfw
 import rpcfw.config
@@ -15,6 +16,7 @@ import rpcfw.grpc
 import rpcfw.http
 import rpcfw.transactions
 from rpcfw._core.checks.function_bodies import returns_nothing, yields_nothing
+from rpcfw._core.custom_types.message_json import reader_of
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw.transport import MemoryTransport
 
@@ -166,3 +168,8 @@ def test_the_type_hints_of_a_generic_class_can_be_read(cls):
     methods = [each for each in vars(cls).values() if inspect.isfunction(each)]
     (variable,) = cls.__type_params__
     assert any(variable.__name__ in repr(hints) for hints in [*map(typing.get_type_hints, methods)])
+
+
+@pytest.mark.parametrize("text", ["+/8=", "+/8", "-_8=", "-_8", "+/\r\n8=\n"])
+def test_both_alphabets_of_base64_are_read_without_a_warning(text):
+    assert reader_of(BytesValue.DESCRIPTOR, True)(text) == {"value": b"\xfb\xff"}

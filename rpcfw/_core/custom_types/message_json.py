@@ -7,7 +7,6 @@ optional, so the functions import it.
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import datetime
 import functools
@@ -18,6 +17,7 @@ import warnings
 from collections.abc import Callable
 from typing import Any, Final
 
+from rpcfw._core.custom_types.base64_text import decode_base64
 from rpcfw._core.custom_types.messages import (
     FLOAT_TEXT,
     JSON_TYPES,
@@ -374,7 +374,7 @@ def _bool_key(key: Any) -> Any:
 def _bytes(value: Any) -> Any:
     if type(value) is not str or not TEXT_FORMATS["google.protobuf.BytesValue"].pattern.fullmatch(value):
         raise UncommonError
-    return base64.urlsafe_b64decode(value + "=" * (4 - len(value) % 4))
+    return decode_base64(value.replace("\r", "").replace("\n", ""))
 
 
 def _any_reader(descriptor: Any, is_strict: bool) -> Read:

@@ -16,7 +16,6 @@ A serializer's output is rejected in these cases:
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import dataclasses
 import datetime
@@ -34,6 +33,7 @@ from rpcfw._core.codec.common.functions import Convert, same
 from rpcfw._core.codec.common.marks import PREFIX, without_marks
 from rpcfw._core.codec.receive.json_literals import truncated
 from rpcfw._core.codec.send.numbers import NUMBER_CLASSES, as_number
+from rpcfw._core.custom_types.base64_text import decode_base64
 from rpcfw._core.custom_types.messages import FieldError, MessageType, message_type
 from rpcfw._protocols.protobuf import model_fields, oneofs, tables, well_known
 from rpcfw._protocols.protobuf.forms import Form, RecordField
@@ -65,10 +65,7 @@ Pair = tuple[Convert | None, Convert | None]
 _TEXT_READERS: Final[dict[Any, Convert]] = {datetime.time: truncated}
 _TEXT_DECODERS: Final[dict[str, Convert]] = {
     "hex": bytes.fromhex,
-    # This accepts both the standard and the URL-safe alphabet, with or without padding.
-    "base64": lambda text: base64.b64decode(
-        text.rstrip("=") + "=" * (-len(text.rstrip("=")) % 4), b"-_", validate=True
-    ),
+    "base64": decode_base64,
 }
 _pack_float: Final = struct.Struct("<f").pack
 _MAX_SLICED: Final = 1000

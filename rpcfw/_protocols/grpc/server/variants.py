@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import functools
 import re
@@ -13,6 +12,7 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from rpcfw._core.budget import LARGE_BYTES
+from rpcfw._core.custom_types.base64_text import decode_base64
 from rpcfw._core.failures.public import with_advice
 from rpcfw._core.interface import REQUIRED
 from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
@@ -66,9 +66,10 @@ class GetCall(GrpcCall, eq=False):
             raise with_advice(error, "add it to cors_origins")
         exchange.extra_headers = [*exchange.extra_headers, ("vary", "Accept-Encoding")]
         try:
-            data = query["message"].encode("latin-1")
             if query.get("base64") == "1":
-                data = base64.b64decode(data + b"=" * (-len(data) % 4), b"-_", validate=True)
+                data = decode_base64(query["message"])
+            else:
+                data = query["message"].encode("latin-1")
         except KeyError, ValueError:
             raise HttpError(400, "pass the request as message=, percent-encoded or with base64=1") from None
         GrpcCall.on_body(self, data)

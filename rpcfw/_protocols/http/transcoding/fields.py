@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import dataclasses
 import functools
 import json
@@ -14,6 +13,7 @@ from typing import Any, Final, NamedTuple, cast
 from google.protobuf import json_format
 
 from rpcfw._core.codec import MessageError
+from rpcfw._core.custom_types.base64_text import decode_base64
 from rpcfw._core.custom_types.messages import JSON_TYPES, message_type, nested_fields
 from rpcfw._core.tree import Record, node_of
 from rpcfw._protocols.http.json_types import members_of
@@ -184,7 +184,7 @@ def _from_text(field: Any, text: str) -> Any:
     if (inner := field.message_type) is None:
         if field.type == field.TYPE_BYTES:
             # Decode only to raise an error for invalid characters, which json_format would skip.
-            base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
+            decode_base64(text)
         if field.type in (field.TYPE_FLOAT, field.TYPE_DOUBLE) and text[-1:].isdigit():
             # json_format checks the range of a number, but not that of a number in a string.
             return float(text)
