@@ -203,7 +203,7 @@ def test_annotations_that_cannot_be_mapped_are_reported(generated):
     assert "the type of tags cannot be used in a path" in repeated
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_generated_code_passes_mypy(generated, monkeypatch):
     monkeypatch.setenv("MYPYPATH", str(REPOSITORY))
     root = generated[0]
