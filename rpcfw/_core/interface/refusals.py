@@ -26,6 +26,7 @@ _COLLECTIONS: tuple[type, ...] = (list, tuple, dict, set, frozenset)
 _SCALARS = (int, float, str, bytes, bytearray, decimal.Decimal, uuid.UUID)
 _TIMES = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
 _STREAMS = (collections.abc.AsyncIterable, collections.abc.AsyncIterator, collections.abc.AsyncGenerator)
+_USE_A_TYPE = "use a supported type, such as a dataclass, str, int or list[...]"
 _PLURALS = {"array": "arrays", "map": "maps"}
 _LAZY = (collections.abc.Iterable, collections.abc.Iterator, collections.abc.Generator)
 
@@ -72,11 +73,11 @@ def fix_for(node: Node) -> str:
         return "use the name of the class"
     if _may_be_member(node.inner):
         return (
-            "it is not a type; if a method or field hides a type of the same name, rename it, "
+            f"{_USE_A_TYPE}; if a method or field hides a type of the same name, rename it, "
             "or write the type with its module, as in datetime.date"
         )
     if target is object:  # the annotation is not a class
-        return "use a supported type, such as a dataclass, str, int or list[...]"
+        return _USE_A_TYPE
     if is_service(target):
         return "a service cannot be passed as a value; send a name or an address instead"
     if target in _STREAMS:

@@ -153,7 +153,8 @@ MISTAKES = {
             async def fetch(self, basket: 3) -> None: ...
         """,
         "Shop.fetch, parameter 'basket': 3 cannot be serialized; "
-        "use a supported type, such as a dataclass, str, int or list[...]",
+        "use a supported type, such as a dataclass, str, int or list[...]; if a method or field hides a type of the "
+        "same name, rename it, or write the type with its module, as in datetime.date",
     ),
     "None as the default of an int": (
         """
