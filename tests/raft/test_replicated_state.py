@@ -257,6 +257,34 @@ def test_an_expired_attribute_does_not_join_the_objects_that_it_once_shared():
     assert (third.instance.shows[1].capacity, third.instance.queue[0].capacity) == (5, 7)
 
 
+def test_a_removed_attribute_does_not_join_the_equal_objects_of_others():
+    types = {"tags": dict[int, list[str]], "queue": list[list[str]]}
+    first, second, third = machine_of(**types, best=list[list[str]]), machine_of(**types), machine_of(**types)
+    first.instance.tags[1] = tags = []
+    first.instance.queue.append(tags)
+    first.instance.best.append(tags)
+    second.load(first.save())
+    second.instance.queue[0] = []
+    third.load(second.save())
+    assert third.instance.queue[0] is not third.instance.tags[1]
+
+
+class Visitor(pydantic.BaseModel):
+    _last: Show | None = None
+
+
+def test_a_removed_attribute_does_not_reset_a_private_attribute_of_another():
+    types = {"shows": dict[int, Show], "visitors": list[Visitor]}
+    first, second, third = machine_of(best=list[Show], **types), machine_of(**types), machine_of(**types)
+    first.instance.visitors.append(Visitor())
+    first.instance.visitors[0]._last = first.instance.shows[1] = Show(1)
+    first.instance.best.append(first.instance.shows[1])
+    second.load(first.save())
+    second.instance.visitors[0]._last = second.instance.shows[2] = Show(2)
+    third.load(second.save())
+    assert third.instance.visitors[0]._last is third.instance.shows[2]
+
+
 def shared_chain(depth):
     """Return a machine that has a deeply nested document in two attributes."""
     machine = machine_of(latest=dict[str, Any], history=list[dict[str, Any]])

@@ -286,8 +286,10 @@ class StateCorrector(Corrector):
                 self._restore(places[0], kind, data)
                 continue
             if kind == SHARED:
+                is_current = self._is_current(places)
                 for place in filter(_is_private, places[1:]):
-                    self._restore(place, kind, places[0])
+                    if is_current or place[0] in self._outdated:
+                        self._restore(place, kind, places[0])
             self.apply(kind, data, places)
         for model, name in self._retyped:
             _convert(model, name)
