@@ -239,8 +239,7 @@ def _load(side: str, directory: Path) -> tuple[list[Schema], Sources]:
     if side.lower().endswith(".json"):
         return _from_file(side, directory), Sources(target=[], interfaces={}, types=[])
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(_import_path())}
-    # With -m, Python would warn that the package has already imported the module.
-    command = [sys.executable, "-P", "-c", "from rpcfw_codegen.dump import main; main()", side]
+    command = [sys.executable, "-P", "-m", "rpcfw_codegen.dump_process", side]
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, check=False)
     if done.returncode != 0:
         stderr = done.stderr.decode(errors="backslashreplace").strip()

@@ -294,3 +294,12 @@ def test_a_change_names_the_side_that_implements_the_service(
 def test_a_module_loads_if_warnings_are_errors(versions: Project, monkeypatch) -> None:
     monkeypatch.setenv("PYTHONWARNINGS", "error::RuntimeWarning")
     assert [each["service"] for each in schemas_of("old/contract.py", versions.root)] == ["shop.Orders"]
+
+
+@pytest.mark.slow
+def test_a_module_finds_the_env_file_in_its_folder(project: Project) -> None:
+    project.module(
+        "shop/contract.py", "import dotenv, os\ndotenv.load_dotenv()\nos.environ['SHOP_DATABASE']\n" + OLD
+    )
+    (project.root / "shop/.env").write_text("SHOP_DATABASE=sqlite://\n")
+    assert [each["service"] for each in schemas_of("shop/contract.py", project.root)] == ["shop.Orders"]
