@@ -167,7 +167,8 @@ def test_a_bare_yield_is_recognized(keyword, body, expected):
 def test_the_type_hints_of_a_generic_class_can_be_read(cls):
     methods = [each for each in vars(cls).values() if inspect.isfunction(each)]
     (variable,) = cls.__type_params__
-    assert any(variable.__name__ in repr(hints) for hints in [*map(typing.get_type_hints, methods)])
+    hints = [hint for method in methods for hint in typing.get_type_hints(method).values()]
+    assert type[variable] in hints
 
 
 @pytest.mark.parametrize("text", ["+/8=", "+/8", "-_8=", "-_8", "+/\r\n8=\n"])

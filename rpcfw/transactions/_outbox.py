@@ -5,7 +5,7 @@ the same transaction as the change. The relay (`_relay`) later passes it to each
 routed to its topic. An operator can park a message, which sets it aside until it is retried.
 """
 
-# With `from __future__ import annotations`, `typing.get_type_hints` would not find a class's type parameters.
+# Do not add `from __future__ import annotations`, which hides a class's type parameters from `typing.get_type_hints`.
 
 import asyncio
 import contextlib

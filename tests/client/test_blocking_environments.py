@@ -316,12 +316,16 @@ def test_the_exception_of_a_signal_handler_does_not_block_other_threads(port, wo
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
         class Interrupted(Exception):
             pass
-        def interrupt(*_):
-            raise Interrupted
+        def interrupt(_, frame):
+            while frame and frame.f_code is not keep_working.__code__:
+                frame = frame.f_back
+            if frame:
+                signal.setitimer(signal.ITIMER_REAL, 0.1, 0.1)  # a finalizer can swallow the exception
+                raise Interrupted
         def keep_working():
             while True:
                 {work}
-        sys.unraisablehook = lambda _: signal.setitimer(signal.ITIMER_REAL, 0.0001)
+        sys.unraisablehook = lambda _: None
         with ThreadPoolExecutor(1) as pool, rpcfw.blocking.connect(URL) as client:
             stub = client.stub(Adder)
             thread = client._loop_thread
@@ -329,7 +333,7 @@ def test_the_exception_of_a_signal_handler_does_not_block_other_threads(port, wo
             signal.signal(signal.SIGALRM, interrupt)
             for step in range(1000):
                 try:
-                    signal.setitimer(signal.ITIMER_REAL, 0.0001 + step * 3e-7)
+                    signal.setitimer(signal.ITIMER_REAL, 0.0001 + step * 3e-7, 0.1)
                     keep_working()
                 except Interrupted:
                     pass
