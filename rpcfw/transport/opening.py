@@ -23,13 +23,13 @@ async def open_link(endpoint: Endpoint, timeout_s: float, receiver: ReceiverFact
         async with connecting(endpoint, timeout_s):
             await dial(lambda: first)
             assert first.link is not None
+            if first.link.is_closing():  # its socket may be gone, and the receiver handles the loss
+                return first.link
             # If nothing listens on a local port, the system can choose it as the source, and connect it to itself.
             address = first.link.get_extra_info("sockname")
             if address and address == first.link.get_extra_info("peername"):
                 raise ConnectionRefusedError(errno.ECONNREFUSED, "the socket connected to itself")
-        # The link may have been closed in the meantime, and its socket may then be gone.
-        if not first.link.is_closing():
-            close_on_fork(first.link.get_extra_info("socket"), asyncio.get_running_loop())
+        close_on_fork(first.link.get_extra_info("socket"), asyncio.get_running_loop())
         return first.link
     except BaseException:
         first.shut()
