@@ -482,3 +482,19 @@ def test_a_model_inside_a_private_attribute_can_lose_one(caplog):
     (inner := cls(id=1))._hits = 5
     assert restarted(stored(cls, inner), holder(meter("id"), None))._value.id == 1
     assert "the stored values of Meter._hits are discarded" in caplog.text
+
+
+class Folder(pydantic.BaseModel):
+    children: list[Folder] = []
+    author: Item = Item()
+    owner: Item = Item()
+
+
+def test_the_models_in_a_node_that_is_shared_at_two_depths_keep_their_private_attributes():
+    saved, loaded = (machine_of(roots=list[Folder]) for _ in range(2))
+    shared = Folder(author=used("ada", 1), owner=used("grace", 2))
+    saved.instance.roots += [shared, Folder(children=[shared])]
+    loaded.load(saved.save())
+    folder = loaded.instance.roots[0]
+    assert folder is loaded.instance.roots[1].children[0]
+    assert (folder.author._uses, folder.owner._uses) == (1, 2)

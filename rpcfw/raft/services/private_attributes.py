@@ -36,12 +36,12 @@ from rpcfw.raft.services.corrections import (
     Place,
     ValueColumn,
 )
+from rpcfw.raft.services.initial_state import field_names
 from rpcfw.raft.services.layout import description_of
+from rpcfw.raft.services.relocation import PRIVATE, is_private, relocated
 
 logger = get_logger("rpcfw_raft")
 
-_PRIVATE = "__pydantic_private__"
-"""The step from a pydantic model to the dict of its private attributes."""
 _DECLARED = "declared"
 """The kind of correction whose data is a private attribute, encoded as the type that its class declares."""
 
@@ -131,7 +131,7 @@ class _PrivateColumn(ValueColumn):
         self._model_slots = slots
 
     def _root_place(self, at: int) -> Place:
-        return [*self._models.place(self._model_slots[at].at), _PRIVATE, self._step]
+        return [*self._models.place(self._model_slots[at].at), PRIVATE, self._step]
 
 
 class _PrivateAttributes:
@@ -165,8 +165,8 @@ class _PrivateAttributes:
         shared: list[_Slot] = []
         slots: list[_Slot] = []
         for at in positions:
-            derived = (getattr(models.restored[at], _PRIVATE) or {}).get(name, MISSING)
-            value = (getattr(models.live[at], _PRIVATE) or {}).get(name, derived)
+            derived = (getattr(models.restored[at], PRIVATE) or {}).get(name, MISSING)
+            value = (getattr(models.live[at], PRIVATE) or {}).get(name, derived)
             if value is derived:
                 continue
             group = shared if id(value) in self._known_ids else slots
@@ -234,7 +234,7 @@ def _as_declared(model: Any, name: str, slot: _Slot) -> _Way:
 
 
 class PrivateRename(Rename):
-    """A rename from or to a private attribute, which a `before` validator or an alias cannot carry over."""
+    """A rename that affects private attributes, which a `before` validator or an alias cannot carry over."""
 
     def advice(self) -> str:
         """Return how to keep or discard the stored values."""
@@ -281,19 +281,52 @@ class StateCorrector(Corrector):
 
     def apply_all(self, corrections: list[Correction]) -> list[Rename]:
         """Apply a snapshot's corrections. Return the renames that would lose the values of private attributes."""
-        for kind, data, places in corrections:
-            if kind in ("data", _DECLARED) and _is_private(places[0]):
-                self._restore(places[0], kind, data)
-                continue
-            if kind == SHARED:
-                is_current = self._is_current(places)
-                for place in filter(_is_private, places[1:]):
-                    if is_current or place[0] in self._outdated:
-                        self._restore(place, kind, places[0])
-            self.apply(kind, data, places)
+        if any(self._has_changed.values()):
+            current = [each for each in corrections if self._is_current(each[2])]
+            outdated = [each for each in corrections if not self._is_current(each[2])]
+            corrections = relocated(current, self._exists) + outdated
+        self.apply(corrections)
         for model, name in self._retyped:
             _convert(model, name)
         return self._renames
+
+    def _exists(self, place: Place) -> bool:
+        try:
+            self._get(place)
+        except LookupError, AttributeError, TypeError:
+            return False
+        return True
+
+    def _correct(self, place: Place, kind: str, data: Any) -> None:
+        if kind in ("data", _DECLARED) and is_private(place):
+            self._restore(place, kind, data)
+        else:
+            super()._correct(place, kind, data)
+
+    def _share(self, objects: list[list[Place]]) -> None:
+        for places in objects:
+            source, *others = places
+            is_current = self._is_current(places)
+            for place in filter(is_private, others):
+                if is_current and not self._exists(source):
+                    self._reject_lost_object(place, source)
+                elif is_current or self._is_outdated(place):
+                    self._restore(place, SHARED, source)
+        super()._share(objects)
+
+    def _reject_lost_object(self, place: Place, source: Place) -> None:
+        """Raise `ValueError` if a private attribute has no value, because its object was only stored at `source`."""
+        if not self._exists(place[:-2]):
+            return
+        model = self._get(place[:-2])
+        name = place[-1]
+        # A class may derive the value again, for example from a renamed field.
+        if name in _names_of(type(model)) and getattr(model, name, None) is None:
+            raise ValueError(
+                f"the private attribute {type(model).__name__}.{name} refers to an object in {source[0]}, "
+                "at a place that this version lacks; start the previous version, assign it a copy in a command, "
+                "and stop gracefully"
+            )
 
     def _restore(self, place: Place, kind: str, data: Any) -> None:
         """Set a private attribute. For a shared object, `data` is the place that has it."""
@@ -301,13 +334,15 @@ class StateCorrector(Corrector):
             model = self._get(place[:-2])
             shared = self._get(data) if kind == SHARED else MISSING
         except LookupError, AttributeError, TypeError:  # this version lacks the place
+            if kind != SHARED and not self._is_outdated(place):
+                self._detect_renamed_field(place[:-2])
             return
         name = place[-1]
         if name not in _names_of(type(model)):
             encoded = data[0] if kind == "data" else data
             self._discard(place, model, shared, encoded)
             return
-        held = getattr(model, _PRIVATE)
+        held = getattr(model, PRIVATE)
         is_retyped = self._has_changed.get(_path(place[0], name), False)
         if kind == _DECLARED:
             _assign(model, name, data)
@@ -320,13 +355,25 @@ class StateCorrector(Corrector):
         if is_retyped and not _accepts(_hints_of(type(model)).get(name, Any), cls):
             self._retyped.append((model, name))
 
+    def _detect_renamed_field(self, place: Place) -> None:
+        """Record a rename if a missing model is in a new field, where a validator put it without its private values."""
+        missing = next(at for at in range(len(place)) if not self._exists(place[: at + 1]))
+        outer, old, inner = place[:missing], place[missing], place[missing + 1 :]
+        cls = self._get(outer).__class__
+        if not field_names(cls):
+            return
+        for new in self._gained_by(place[0], cls, PRIVATE in outer):
+            moved = [*outer, new, *inner]
+            if self._exists(moved) and _names_of(type(self._get(moved))):
+                self._renames.append(PrivateRename(cls.__name__, old, new))
+
     def _discard(self, place: Place, model: Any, shared: Any, encoded: Any) -> None:
         """Handle a stored private attribute that its class no longer has. Its value is `shared`, or else `encoded`."""
         attribute, name = place[0], place[-1]
         owner = type(model).__name__
         gained = {}
         if _path(attribute, name) in self._has_changed:
-            gained = self._gained_by(attribute, type(model), _PRIVATE in place[:-2])
+            gained = self._gained_by(attribute, type(model), PRIVATE in place[:-2])
         fitting = [each for each, declared in gained.items() if _could_hold(declared, shared, encoded)]
         if not fitting:
             warn_once(f"the stored values of {owner}.{name} are discarded, because it is gone")
@@ -358,10 +405,6 @@ def _could_hold(declared: object, shared: Any, encoded: Any) -> bool:
     return True
 
 
-def _is_private(place: Place) -> bool:
-    return place[-2:-1] == [_PRIVATE]
-
-
 def _accepts(declared: object, cls: type) -> bool:
     """Return whether an annotation accepts all instances of a class."""
     node = node_of(declared)
@@ -372,14 +415,14 @@ def _accepts(declared: object, cls: type) -> bool:
 def _assign(model: Any, name: str, encoded: Any) -> None:
     """Decode a private attribute as its declared type. Raises `ValueError` if the value does not fit."""
     try:
-        getattr(model, _PRIVATE)[name] = values.decode(name, _type_of(model, name), encoded)
+        getattr(model, PRIVATE)[name] = values.decode(name, _type_of(model, name), encoded)
     except ValueError as error:
         raise _mismatch(model, name, error) from error
 
 
 def _convert(model: Any, name: str) -> None:
     """Convert a private attribute to its annotation. Raises `ValueError` if the value does not fit."""
-    held = getattr(model, _PRIVATE)
+    held = getattr(model, PRIVATE)
     value = held[name]
     try:
         encoded = values.encode(name, Any, value)

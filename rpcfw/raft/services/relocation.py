@@ -1,0 +1,85 @@
+"""Adapts the corrections for private attributes to a version of a service that lacks some places.
+
+A snapshot stores the private attributes of a shared model once, at its first place. If a deploy removes the attribute
+or the field with that place, they must be restored at one of the model's other places.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from rpcfw.raft.services.corrections import SHARED, Correction, Place
+
+PRIVATE = "__pydantic_private__"
+"""The step from a pydantic model to the dict of its private attributes."""
+
+
+def is_private(place: Place) -> bool:
+    """Return whether a place is a private attribute, as opposed to a field or a value inside one."""
+    return place[-2:-1] == [PRIVATE]
+
+
+def relocated(corrections: list[Correction], exists: Callable[[Place], bool]) -> list[Correction]:
+    """Return corrections that avoid missing places where possible, in the order in which to apply them.
+
+    Args:
+        exists: returns whether the decoded attributes have a place.
+    """
+    homes = _Homes(corrections, exists)
+    changes: list[Correction] = []
+    shared: list[Correction] = []
+    for kind, data, places in corrections:
+        if kind == SHARED:
+            shared.append((kind, data, homes.places_of_shared(places)))
+        elif PRIVATE in places[0]:
+            changes.append((kind, data, [homes.moved(places[0])]))
+        else:  # each copy of a shared object has its own corrections for its fields
+            changes.append((kind, data, places))
+    # A model may have moved into the private attribute of another, which must then be restored first.
+    changes.sort(key=lambda change: change[2][0].count(PRIVATE))
+    return changes + shared
+
+
+class _Homes:
+    """Finds the home of each shared object, which is an existing place that has a stored copy of it."""
+
+    def __init__(self, corrections: list[Correction], exists: Callable[[Place], bool]) -> None:
+        self._exists = exists
+        self._stored = {tuple(places[0]) for kind, _, places in corrections if kind != SHARED}
+        self._home_by_place: dict[tuple[object, ...], Place] = {}
+        pending = [places for kind, _, places in corrections if kind == SHARED]
+        # An object may only remain inside another one, whose home is found later.
+        while pending:
+            homeless = [places for places in pending if not self._find_home(places)]
+            if len(homeless) == len(pending):
+                break
+            pending = homeless
+
+    def _find_home(self, places: list[Place]) -> bool:
+        # After the first place, a private attribute without a correction of its own only refers to the object.
+        copies = [place for place in places[1:] if not is_private(place) or tuple(place) in self._stored]
+        for place in map(self.moved, [places[0], *copies]):
+            if self._is_available(place):
+                self._home_by_place.update(dict.fromkeys(map(tuple, places), place))
+                return True
+        return False
+
+    def _is_available(self, place: Place) -> bool:
+        """Return whether a place exists, or will once the private attributes on its path are restored."""
+        end = place.index(PRIVATE) if PRIVATE in place else len(place)
+        return self._exists(place[:end])
+
+    def moved(self, place: Place) -> Place:
+        """Replace a missing place with the same one in the home of the innermost shared object around it, if any."""
+        if self._is_available(place):
+            return place
+        for end in reversed(range(len(place))):
+            if home := self._home_by_place.get(tuple(place[:end])):
+                return [*home, *place[end:]]
+        return place
+
+    def places_of_shared(self, places: list[Place]) -> list[Place]:
+        """Return the places of a shared object, starting with its home if it has one."""
+        moved = [*map(self.moved, places)]
+        home = self._home_by_place.get(tuple(places[0]), moved[0])
+        return [home, *(place for place in moved if place != home)]

@@ -1,0 +1,223 @@
+"""Removing an attribute, and adding it again, leaves the objects that it shared with other attributes unchanged."""
+
+import dataclasses
+import itertools
+import random
+
+import pydantic
+import pytest
+
+from tests.raft.test_replicated_state import machine_of
+
+
+@dataclasses.dataclass
+class Team:
+    name: str
+
+
+@dataclasses.dataclass
+class Player:
+    team: Team
+
+
+class Account(pydantic.BaseModel):
+    _logins: int = 0
+    _team: Team | None = None
+    _friends: list[Account] = []
+
+
+def account(**private):
+    model = Account()
+    for name, value in private.items():
+        setattr(model, f"_{name}", value)
+    return model
+
+
+def deployed(machine, **types):
+    """Return a machine with other attributes that has loaded the snapshot of `machine`."""
+    other = machine_of(**types)
+    other.load(machine.save())
+    return other
+
+
+@pytest.mark.parametrize("remaining", ["by_id", "by_email"])
+def test_a_shared_model_keeps_its_private_attributes(remaining):
+    first = machine_of(by_id=list[Account], by_email=list[Account])
+    ada = account(logins=3, team=Team("red"), friends=[account(logins=4)])
+    first.instance.by_id.append(ada)
+    first.instance.by_email.append(ada)
+    [restored] = getattr(deployed(first, **{remaining: list[Account]}).instance, remaining)
+    assert (restored._logins, restored._team, restored._friends[0]._logins) == (3, Team("red"), 4)
+
+
+@pytest.mark.parametrize("remaining", ["members", "owners"])
+def test_a_shared_model_keeps_its_private_attributes_if_a_field_is_removed(remaining, caplog):
+    both = dataclasses.make_dataclass("Club", [("members", list[Account]), ("owners", list[Account])])
+    one = dataclasses.make_dataclass("Club", [(remaining, list[Account])])
+    first = machine_of(clubs=list[both])
+    ada = account(logins=3)
+    first.instance.clubs.append(both([ada], [ada]))
+    [club] = deployed(first, clubs=list[one]).instance.clubs
+    assert getattr(club, remaining)[0]._logins == 3
+    assert "has no field" in caplog.text
+
+
+@pytest.mark.parametrize("names", [*itertools.permutations(["accounts", "hosts"])])
+def test_a_model_that_only_remains_in_a_private_list_keeps_its_private_attributes(names):
+    first = machine_of(**dict.fromkeys(names, list[Account]))
+    first.instance.accounts.append(account(logins=3))
+    first.instance.hosts.append(account(friends=[*first.instance.accounts]))
+    assert deployed(first, hosts=list[Account]).instance.hosts[0]._friends[0]._logins == 3
+
+
+def test_a_private_attribute_that_would_lose_its_object_prevents_the_start_until_it_has_a_copy():
+    first = machine_of(teams=list[Team], accounts=list[Account])
+    first.instance.teams.append(Team("red"))
+    first.instance.accounts.append(account(team=first.instance.teams[0]))
+    with pytest.raises(ValueError, match=r"Account\._team refers to an object in teams.*assign it a copy"):
+        deployed(first, accounts=list[Account])
+    first.instance.accounts[0]._team = Team("red")
+    assert deployed(first, accounts=list[Account]).instance.accounts[0]._team == Team("red")
+
+
+class Game(pydantic.BaseModel):
+    home: list[Account]
+    _host: Account | None = None
+
+    def model_post_init(self, context):
+        self._host = self.home[0]
+
+
+class RenamedGame(pydantic.BaseModel):
+    hosts: list[Account]
+    _host: Account | None = None
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return {"hosts": data["home"]} if "home" in data else data
+
+    def model_post_init(self, context):
+        self._host = self.hosts[0]
+
+
+def test_a_derived_private_attribute_follows_a_renamed_field(caplog):
+    first = machine_of(games=list[Game])
+    first.instance.games.append(Game(home=[account()]))
+    [game] = deployed(first, games=list[RenamedGame]).instance.games
+    assert game._host is game.hosts[0]
+    assert "has no field 'home'" in caplog.text
+
+
+def test_a_validator_cannot_rename_a_field_whose_models_have_stored_private_attributes():
+    first = machine_of(games=list[Game])
+    first.instance.games.append(Game(home=[account(logins=3)]))
+    with pytest.raises(ValueError, match=r"home.*hosts.*copy them in a command"):
+        deployed(first, games=list[RenamedGame])
+
+
+@pytest.mark.parametrize("names", [*itertools.permutations(["teams", "players", "captains"])])
+@pytest.mark.parametrize("is_private", [False, True])
+def test_a_returning_attribute_does_not_undo_a_change_to_a_shared_object(names, is_private):
+    cls, field = (Account, "_team") if is_private else (Player, "team")
+    types = dict.fromkeys(names, dict[str, cls]) | {"teams": dict[str, Team]}
+    first = machine_of(**types)
+    first.instance.teams.update(red=Team("red"), blue=Team("blue"))
+    red = first.instance.teams["red"]
+    ada = account(team=red) if is_private else Player(red)
+    first.instance.players["ada"] = first.instance.captains["ada"] = ada
+    second = deployed(first, teams=types["teams"], players=types["players"])
+    setattr(second.instance.players["ada"], field, second.instance.teams["blue"])
+    assert getattr(deployed(second, **types).instance.players["ada"], field).name == "blue"
+
+
+def test_an_earlier_removal_does_not_change_an_attribute_that_is_removed_later():
+    teams = dict[str, Team]
+    first = machine_of(a=teams, b=teams, c=teams)
+    first.instance.a["x"] = first.instance.b["x"] = first.instance.c["x"] = Team("old")
+    second = deployed(first, a=teams, b=teams)
+    second.instance.b["x"] = Team("new")
+    assert deployed(deployed(second, a=teams), a=teams, b=teams).instance.b["x"].name == "new"
+
+
+TYPES = {
+    f"{cls.__name__.lower()}_{kind}": container
+    for cls in (Team, Player, Account)
+    for kind, container in (("map", dict[int, cls]), ("list", list[cls]))
+}
+
+
+def items_of(state, name):
+    container = getattr(state, name)
+    return [*container.values()] if isinstance(container, dict) else container
+
+
+def change(state, names, choose):
+    """Add a new or an existing object to an attribute, and possibly give it another team."""
+
+    def pick(cls):
+        existing = [item for name in names for item in items_of(state, name) if type(item) is cls]
+        if existing and choose.random() < 0.6:
+            return choose.choice(existing)
+        if cls is Account:
+            friends = [pick(Account)] if choose.random() < 0.3 else []
+            return account(logins=choose.randrange(3), team=pick(Team), friends=friends)
+        return Team(choose.choice("ab")) if cls is Team else Player(pick(Team))
+
+    name = choose.choice(names)
+    item, container = pick(TYPES[name].__args__[-1]), getattr(state, name)
+    if type(item) is not Team and choose.random() < 0.25:
+        setattr(item, "team" if type(item) is Player else "_team", pick(Team))
+    if isinstance(container, dict):
+        container[choose.randrange(2)] = item
+    else:
+        container.insert(choose.randint(0, len(container)), item)
+
+
+def graph_of(state, names):
+    """Describe the values in some attributes, and which of them are the same object."""
+    numbers = {}
+
+    def describe(item):
+        number = numbers.setdefault(id(item), len(numbers))
+        if type(item) is Account:
+            return number, item._logins, describe(item._team), [*map(describe, item._friends)]
+        return number, describe(item.team) if type(item) is Player else item and item.name
+
+    return [[*map(describe, items_of(state, name))] for name in names]
+
+
+def accounts_of(state, names):
+    found = [item for name in names for item in items_of(state, name) if type(item) is Account]
+    for item in found:  # also visits the accounts that the loop appends
+        found += item._friends
+    return found
+
+
+def is_stored(team, state, names):
+    """Return whether a team is in some attributes, apart from private attributes."""
+    return any(getattr(item, "team", item) is team for name in names for item in items_of(state, name))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", range(70))
+def test_generated_states_keep_their_other_attributes(seed):
+    choose = random.Random(seed)
+    names = choose.sample([*TYPES], len(TYPES))
+    removed = choose.choice(names)
+    remaining = {name: TYPES[name] for name in names if name != removed}
+    first = machine_of(**{name: TYPES[name] for name in names})
+    for _ in range(14):
+        change(first.instance, names, choose)
+    for item in accounts_of(
+        first.instance, names
+    ):  # an object that only the removed attribute has needs a copy
+        if not is_stored(item._team, first.instance, remaining):
+            item._team = dataclasses.replace(item._team)
+    second = deployed(first, **remaining)
+    assert graph_of(second.instance, remaining) == graph_of(first.instance, remaining)
+    for _ in range(6):
+        change(second.instance, [*remaining], choose)
+    for declared in remaining, names:
+        third = deployed(second, **{name: TYPES[name] for name in declared})
+        assert graph_of(third.instance, remaining) == graph_of(second.instance, remaining)
