@@ -288,10 +288,14 @@ class _ServerHeld:
         self._database, self._permits = database, permits
         self._using = threading.Lock()
         self._session: Session | None = None
+        self._has_ended = False
 
     async def run[T](self, work: Callable[[Tables], T]) -> T:
         def run(watch: _Watch) -> T:
             with self._using:
+                # A cancelled caller's rollback can overtake this thread. Nothing would end a transaction begun now.
+                if self._has_ended:
+                    raise RuntimeError("this transaction has ended; call `hold` for a new one")
                 if self._session is None:
                     return self._first(work, watch)
                 watch.session = self._session
@@ -323,6 +327,7 @@ class _ServerHeld:
     async def _end(self, function: Callable[[Session], None]) -> None:
         def end(watch: _Watch) -> None:
             with self._using:
+                self._has_ended = True
                 session, self._session = self._session, None
                 if session is None:
                     return

@@ -169,6 +169,31 @@ async def test_a_caller_who_leaves_a_held_transaction_can_end_it(server: Databas
     await database.close()
 
 
+async def test_work_that_its_rollback_has_overtaken_does_not_run(server: DatabaseServer, monkeypatch) -> None:
+    database = database_at(server.new_url(), [NOTES])
+    start, may_run, has_run = database.start, threading.Event(), asyncio.Event()
+    loop, calls = asyncio.get_running_loop(), []
+
+    def late(function, watch):
+        may_run.wait(30.0)
+        try:
+            return function(watch)
+        finally:
+            loop.call_soon_threadsafe(has_run.set)
+
+    held = await database.hold()
+    with monkeypatch.context() as patch:
+        patch.setattr(database, "start", lambda function: start(lambda watch: late(function, watch)))
+        running = asyncio.create_task(held.run(calls.append))
+        await asyncio.sleep(0)
+    running.cancel()
+    await held.rollback()
+    may_run.set()
+    await has_run.wait()
+    await database.close()
+    assert calls == []
+
+
 async def test_a_server_that_was_killed_is_used_again(server: DatabaseServer) -> None:
     database = database_at(server.new_url(), [NOTES])
     await asyncio.gather(*(database.transact(note(name)) for name in "abc"))
