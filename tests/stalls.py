@@ -15,9 +15,12 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 SEARCH_S = 0.2
 """Between two searches for new processes."""
+START_TIME = 19
+"""The position of a process's start time in its `status`."""
 
 
 def status(pid: int | str) -> list[str]:
@@ -36,39 +39,36 @@ def descendants(root: int) -> list[int]:
     return found[1:]
 
 
-def send(process: int, number: signal.Signals) -> None:
-    """Signal a process by its descriptor, which no later process can inherit as it can a pid."""
-    with contextlib.suppress(ProcessLookupError):
-        signal.pidfd_send_signal(process, number)
+class Process(NamedTuple):
+    """A process. Its start time distinguishes it from a later one with the same pid."""
+
+    pid: int
+    started_at: str
 
 
-def pause(pid: int) -> int | None:
-    """Pause a process and give its descriptor; None if it has ended, or a test has paused it."""
+def pause(pid: int) -> Process | None:
+    """Pause a process. Return None if it has ended, or a test has paused it."""
     try:
-        if status(pid)[0] in "TZ":
+        fields = status(pid)
+        if fields[0] in "TZ":
             return None
-        process = os.pidfd_open(pid)
+        os.kill(pid, signal.SIGSTOP)
     except OSError, IndexError:
         return None
-    send(process, signal.SIGSTOP)
-    return process
+    return Process(pid, fields[START_TIME])
 
 
-def is_paused_again(process: int) -> bool:
+def is_paused_again(pid: int) -> bool:
     """Return whether a test has paused a process that was already paused. Its signal then stays pending."""
-    try:
-        pid = re.findall(r"Pid:\s+(\S+)", Path(f"/proc/self/fdinfo/{process}").read_text())[0]
-        pending = re.findall(r"ShdPnd:\s+(\w+)", Path(f"/proc/{pid}/status").read_text())[0]
-        return status(pid)[0] == "T" and bool(int(pending, 16) >> (signal.SIGSTOP - 1) & 1)
-    except OSError, IndexError:
-        return False
+    pending = re.findall(r"ShdPnd:\s+(\w+)", Path(f"/proc/{pid}/status").read_text())[0]
+    return status(pid)[0] == "T" and bool(int(pending, 16) >> (signal.SIGSTOP - 1) & 1)
 
 
-def resume(process: int) -> None:
-    """End a pause, unless a test wants it to last."""
-    if not is_paused_again(process):
-        send(process, signal.SIGCONT)
-    os.close(process)
+def resume(process: Process) -> None:
+    """End a pause, unless a test wants it to last or has killed the process."""
+    with contextlib.suppress(OSError, IndexError):
+        if status(process.pid)[START_TIME] == process.started_at and not is_paused_again(process.pid):
+            os.kill(process.pid, signal.SIGCONT)
 
 
 def main() -> int:
@@ -78,7 +78,7 @@ def main() -> int:
     parser.add_argument("command", nargs="+")
     options = parser.parse_args()
     rng = random.Random()
-    paused: dict[int, float] = {}
+    paused: dict[Process, float] = {}
     pids: list[int] = []
     pauses, searched_at, step_s = 0, 0.0, min(options.longest, options.every) / 5
     # A pause cuts a long write to a pipe short, and an unbuffered Python drops the rest.
