@@ -1,8 +1,10 @@
 """Removing an attribute, and adding it again, leaves the objects that it shared with other attributes unchanged."""
 
 import dataclasses
+import datetime
 import itertools
 import random
+import zoneinfo
 
 import pydantic
 import pytest
@@ -80,6 +82,37 @@ def test_a_private_attribute_that_would_lose_its_object_prevents_the_start_until
     assert deployed(first, accounts=list[Account]).instance.accounts[0]._team == Team("red")
 
 
+def test_a_private_list_that_would_become_empty_prevents_the_start():
+    first = machine_of(groups=list[list[Account]], accounts=list[Account])
+    first.instance.groups.append([account()])
+    first.instance.accounts.append(account(friends=first.instance.groups[0]))
+    with pytest.raises(ValueError, match=r"Account\._friends refers to an object in groups"):
+        deployed(first, accounts=list[Account])
+
+
+def test_a_removal_keeps_the_values_below_a_key_that_needs_a_correction():
+    types = {"slots": dict[datetime.datetime, Account], "accounts": list[Account]}
+    noon = datetime.datetime(2030, 1, 1, 12, tzinfo=zoneinfo.ZoneInfo("Europe/Paris"))
+    first = machine_of(**types, unrelated=list[int])
+    first.instance.accounts.append(first.instance.slots.setdefault(noon, account(logins=3)))
+    state = deployed(first, **types).instance
+    assert state.slots[noon] is state.accounts[0]
+    assert state.slots[noon]._logins == 3
+
+
+def test_removing_most_fields_is_not_a_rename(caplog):
+    class Named(Account):
+        name: str = ""
+
+    ticket = pydantic.create_model("Ticket", author=Named, assignee=Named, note=(str, ""), tag=(str, ""))
+    first = machine_of(tickets=list[ticket])
+    first.instance.tickets.append(ticket(author=Named(), assignee=Named()))
+    first.instance.tickets[0].assignee._logins = 3
+    second = deployed(first, tickets=list[pydantic.create_model("Ticket", author=Named)])
+    assert second.instance.tickets[0].author._logins == 0
+    assert "has no field 'assignee'" in caplog.text
+
+
 class Game(pydantic.BaseModel):
     home: list[Account]
     _host: Account | None = None
@@ -109,11 +142,16 @@ def test_a_derived_private_attribute_follows_a_renamed_field(caplog):
     assert "has no field 'home'" in caplog.text
 
 
-def test_a_validator_cannot_rename_a_field_whose_models_have_stored_private_attributes():
-    first = machine_of(games=list[Game])
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("names", [("games", "accounts"), ("accounts", "games")])
+def test_a_validator_cannot_rename_a_field_whose_models_have_stored_private_attributes(names, is_shared):
+    types = dict.fromkeys(names, list[Account])
+    first = machine_of(**types | {"games": list[Game]})
     first.instance.games.append(Game(home=[account(logins=3)]))
+    if is_shared:
+        first.instance.accounts += first.instance.games[0].home
     with pytest.raises(ValueError, match=r"home.*hosts.*copy them in a command"):
-        deployed(first, games=list[RenamedGame])
+        deployed(first, **types | {"games": list[RenamedGame]})
 
 
 @pytest.mark.parametrize("names", [*itertools.permutations(["teams", "players", "captains"])])
@@ -138,6 +176,17 @@ def test_an_earlier_removal_does_not_change_an_attribute_that_is_removed_later()
     second = deployed(first, a=teams, b=teams)
     second.instance.b["x"] = Team("new")
     assert deployed(deployed(second, a=teams), a=teams, b=teams).instance.b["x"].name == "new"
+
+
+def test_attributes_that_were_removed_in_turn_return_with_their_shared_objects():
+    types = {"teams": list[Team], "players": list[Player], "accounts": list[Account], "count": list[int]}
+    first = machine_of(**types)
+    first.instance.teams.append(red := Team("red"))
+    first.instance.players.append(Player(red))
+    first.instance.accounts.append(account(team=red))
+    second = deployed(first, teams=list[Team], count=list[int])
+    state = deployed(deployed(second, count=list[int]), **types).instance
+    assert state.players[0].team is state.accounts[0]._team is state.teams[0]
 
 
 TYPES = {

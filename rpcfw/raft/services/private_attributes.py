@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import collections
 import functools
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Sized
+from itertools import filterfalse
 from typing import Any, NamedTuple
 
 import msgspec
@@ -281,11 +282,15 @@ class StateCorrector(Corrector):
 
     def apply_all(self, corrections: list[Correction]) -> list[Rename]:
         """Apply a snapshot's corrections. Return the renames that would lose the values of private attributes."""
-        if any(self._has_changed.values()):
-            current = [each for each in corrections if self._is_current(each[2])]
-            outdated = [each for each in corrections if not self._is_current(each[2])]
-            corrections = relocated(current, self._exists) + outdated
-        self.apply(corrections)
+        current = [each for each in corrections if self._is_current(each[2])]
+        outdated = [each for each in corrections if not self._is_current(each[2])]
+        # These come first, because a place below a dict key only exists once that key has been corrected.
+        self.apply(filter(_corrects_field, current))
+        remaining = [*filterfalse(_corrects_field, current)]
+        if any(self._has_changed.values()) and any(map(_involves_private, remaining)):
+            self._detect_renames_of_shared(remaining)
+            remaining = relocated(remaining, self._exists)
+        self.apply(remaining + outdated)
         for model, name in self._retyped:
             _convert(model, name)
         return self._renames
@@ -315,13 +320,14 @@ class StateCorrector(Corrector):
         super()._share(objects)
 
     def _reject_lost_object(self, place: Place, source: Place) -> None:
-        """Raise `ValueError` if a private attribute has no value, because its object was only stored at `source`."""
+        """Raise `ValueError` if a private attribute loses its object, which was only stored at `source`."""
         if not self._exists(place[:-2]):
             return
         model = self._get(place[:-2])
         name = place[-1]
-        # A class may derive the value again, for example from a renamed field.
-        if name in _names_of(type(model)) and getattr(model, name, None) is None:
+        # A class may derive the value again, for example from a renamed field, but not from another attribute.
+        is_derived = source[0] == place[0] and not _is_empty(getattr(model, name, None))
+        if name in _names_of(type(model)) and not is_derived:
             raise ValueError(
                 f"the private attribute {type(model).__name__}.{name} refers to an object in {source[0]}, "
                 "at a place that this version lacks; start the previous version, assign it a copy in a command, "
@@ -355,6 +361,14 @@ class StateCorrector(Corrector):
         if is_retyped and not _accepts(_hints_of(type(model)).get(name, Any), cls):
             self._retyped.append((model, name))
 
+    def _detect_renames_of_shared(self, corrections: list[Correction]) -> None:
+        """Check all places of the shared models that have stored private attributes."""
+        models = {tuple(places[0][:-2]) for kind, _, places in corrections if kind != SHARED}
+        for kind, _, places in corrections:
+            if kind == SHARED and tuple(places[0]) in models:
+                for place in filterfalse(self._exists, places):
+                    self._detect_renamed_field(place)
+
     def _detect_renamed_field(self, place: Place) -> None:
         """Record a rename if a missing model is in a new field, where a validator put it without its private values."""
         missing = next(at for at in range(len(place)) if not self._exists(place[: at + 1]))
@@ -364,7 +378,8 @@ class StateCorrector(Corrector):
             return
         for new in self._gained_by(place[0], cls, PRIVATE in outer):
             moved = [*outer, new, *inner]
-            if self._exists(moved) and _names_of(type(self._get(moved))):
+            had_both = any({old, new} <= fields for fields in self._classes_of(place[0]))
+            if not had_both and self._exists(moved) and _names_of(type(self._get(moved))):
                 self._renames.append(PrivateRename(cls.__name__, old, new))
 
     def _discard(self, place: Place, model: Any, shared: Any, encoded: Any) -> None:
@@ -390,6 +405,18 @@ class StateCorrector(Corrector):
             stored = min(self._classes_of(attribute), key=lambda each: len(each ^ fields), default=set[str]())
             names += sorted(fields - stored)
         return {name: _hints_of(cls).get(name, Any) for name in names}
+
+
+def _corrects_field(correction: Correction) -> bool:
+    return correction[0] != SHARED and not _involves_private(correction)
+
+
+def _involves_private(correction: Correction) -> bool:
+    return any(PRIVATE in place for place in correction[2])
+
+
+def _is_empty(value: object) -> bool:
+    return value is None or (isinstance(value, Sized) and len(value) == 0)
 
 
 def _could_hold(declared: object, shared: Any, encoded: Any) -> bool:

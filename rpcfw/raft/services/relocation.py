@@ -23,6 +23,7 @@ def relocated(corrections: list[Correction], exists: Callable[[Place], bool]) ->
     """Return corrections that avoid missing places where possible, in the order in which to apply them.
 
     Args:
+        corrections: those that restore private attributes or share objects.
         exists: returns whether the decoded attributes have a place.
     """
     homes = _Homes(corrections, exists)
@@ -31,10 +32,8 @@ def relocated(corrections: list[Correction], exists: Callable[[Place], bool]) ->
     for kind, data, places in corrections:
         if kind == SHARED:
             shared.append((kind, data, homes.places_of_shared(places)))
-        elif PRIVATE in places[0]:
+        else:
             changes.append((kind, data, [homes.moved(places[0])]))
-        else:  # each copy of a shared object has its own corrections for its fields
-            changes.append((kind, data, places))
     # A model may have moved into the private attribute of another, which must then be restored first.
     changes.sort(key=lambda change: change[2][0].count(PRIVATE))
     return changes + shared
