@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
+from unittest import mock
 
 import hypothesis
 import pytest
@@ -238,6 +239,27 @@ def leave_no_module_behind(request: pytest.FixtureRequest) -> Iterator[None]:
     for name in [name for name, spec in new.items() if folder in repr(spec)]:
         del sys.modules[name]
     sys.path[:] = path
+
+
+@pytest.fixture(autouse=True)
+def leave_no_connection_behind(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail if a blocking PostgreSQL connection stays open. Its own warning would come later, and name no test."""
+    psycopg = sys.modules.get("psycopg")
+    if psycopg is None or not request.node.get_closest_marker("integration"):
+        yield
+        return
+    opened, initialize = [], psycopg.Connection.__init__
+
+    def record(connection, *args, **kwargs):
+        initialize(connection, *args, **kwargs)
+        opened.append(connection)
+
+    with mock.patch.object(psycopg.Connection, "__init__", record):
+        yield
+    left_open = [repr(connection) for connection in opened if not connection.closed]
+    for connection in opened:
+        connection.close()
+    assert not left_open, f"the test left connections open: {left_open}"
 
 
 @pytest.fixture(autouse=True)
