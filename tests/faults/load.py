@@ -38,7 +38,8 @@ class Outcome:
 
     def to_json(self) -> dict[str, Any]:
         """Serialize the outcome for another process."""
-        return {**dataclasses.asdict(self), "answered": sorted(self.answered)}
+        # `asdict` would pass the items of a Counter to its constructor, which counts them.
+        return {**dataclasses.asdict(self), "answered": sorted(self.answered), "problems": {**self.problems}}
 
     @classmethod
     def from_json(cls, told: dict[str, Any]) -> Outcome:
