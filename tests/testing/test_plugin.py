@@ -22,7 +22,10 @@ INI = """
 asyncio_mode = {mode}
 asyncio_default_fixture_loop_scope = function
 addopts = --strict-markers -p no:cacheprovider -p no:schemathesis
-filterwarnings = error
+# The outer session has imported Hypothesis, which opts out of assertion rewriting.
+filterwarnings =
+    error
+    ignore:Module already imported so cannot be rewritten; hypothesis$:pytest.PytestAssertRewriteWarning
 """
 SERVICE = """
 import asyncio
