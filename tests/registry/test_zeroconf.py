@@ -27,6 +27,7 @@ from rpcfw.testing import registry_contract
 from rpcfw.testing._registry.expectations import Watch, opened
 from rpcfw.testing._registry.places import Check, Leases, registration
 from tests.registry.servers import Dying
+from tests.resources import track
 from tests.seed import seeded_rng
 
 pytestmark = pytest.mark.scenarios
@@ -379,7 +380,7 @@ def test_an_invalid_url_is_rejected_by_name(url: str, why: str) -> None:
 
 async def test_by_default_nothing_leaves_or_enters_loopback(place: NetworkPlace) -> None:
     registry = ZeroconfRegistry.from_url("zeroconf://")
-    threads = threading.active_count()
+    started = track(threading.enumerate)
     async with registry.register(registration()):
         (library,) = registry._network._responders
         assert {sender.sock_name[0] for sender in library.zeroconf.engine.senders} == {"127.0.0.1"}
@@ -388,7 +389,7 @@ async def test_by_default_nothing_leaves_or_enters_loopback(place: NetworkPlace)
         assert len(registry._cache) == known
         registry._network.receive(packet(7099, ""), "127.0.0.1", lambda: pytest.fail("answered"))
         assert len(registry._cache) == known + 1
-        assert threading.active_count() == threads
+        assert started() == []
     await registry.close()
 
 

@@ -22,6 +22,7 @@ import pytest
 import rpcfw
 from rpcfw.testing import Host, RealIOError, Simulation, run, simulate, unguarded
 from rpcfw.testing._loop.guard import CALLS
+from tests.resources import track
 
 SOMETHING = object()
 ARGUMENTS: dict[str, tuple[Any, ...]] = {
@@ -195,6 +196,6 @@ def test_a_server_in_a_simulation_starts_no_thread(monkeypatch: pytest.MonkeyPat
             await asyncio.sleep(60.0)
             return await client.stub(Greeter).hello("Ada")
 
-    threads = threading.active_count()
+    started = track(threading.enumerate)
     assert simulate(scenario) == "Hello, Ada!"
-    assert threading.active_count() == threads
+    assert started() == []

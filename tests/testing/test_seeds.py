@@ -17,6 +17,7 @@ from rpcfw.testing import seeds
 from rpcfw.testing._scenario import Scenario, ScenarioError, SeedOutcome, find, in_words, many_runs, play
 from rpcfw.testing._simulation import Simulation
 from rpcfw.testing.seeds import Different, Sweep, check_same
+from tests.resources import track
 
 TWO_SERVERS = "tests.testing.two_servers:scenario"
 SCENARIOS = """
@@ -233,25 +234,27 @@ def test_a_process_is_replaced_before_much_can_pile_up_in_it(
 
 @pytest.mark.slow
 def test_leaving_a_sweep_early_ends_its_processes(target: Target) -> None:
+    started = track(multiprocessing.active_children)
     sweep = Sweep(target("passes"), range(1_000_000), jobs=2)
     outcomes = iter(sweep)
     next(outcomes)
-    assert len(multiprocessing.active_children()) == 2
+    assert len(started()) == 2
     assert sweep.playing
     outcomes.close()  # type: ignore[attr-defined]  # a generator, which a `for` that is left closes
-    assert multiprocessing.active_children() == []
+    assert started() == []
 
 
 @pytest.mark.slow
 def test_a_seed_that_never_ends_has_failed_after_a_while_and_the_others_are_run(
     target: Target, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    started = track(multiprocessing.active_children)
     monkeypatch.setattr(seeds._Worker, "took_s", lambda worker: 3.0 if worker.seed % 3 == 1 else 0.0)
     outcomes = by_seed(list(Sweep(target("waits_busily"), range(5), jobs=2, limit_s=2.0)))
     hung = {seed: outcome.error for seed, outcome in outcomes.items() if outcome.error}
     assert hung == dict.fromkeys((1, 4), "timed out after 2 s")
     assert sorted(outcomes) == list(range(5))
-    assert multiprocessing.active_children() == []
+    assert started() == []
     with pytest.raises(ValueError, match="limit_s must be a positive number or None, got 0"):
         Sweep(target("passes"), range(3), limit_s=0)
 
@@ -265,9 +268,10 @@ def test_the_time_limit_starts_after_the_scenario_is_imported(tmp_path: Path) ->
 
 
 def test_a_sweep_without_a_scenario_or_a_process_is_rejected(target: Target) -> None:
+    started = track(multiprocessing.active_children)
     with pytest.raises(ScenarioError, match="scenario 'nothing' not found"):
         list(Sweep(target("nothing"), range(3)))
-    assert multiprocessing.active_children() == []
+    assert started() == []
     with pytest.raises(ValueError, match="jobs must be at least 1, got 0"):
         Sweep(target("passes"), range(3), jobs=0)
 
@@ -313,8 +317,9 @@ def test_a_run_that_depends_on_the_ones_before_is_reported(target: Target) -> No
 
 @pytest.mark.slow
 def test_a_process_that_dies_leaves_nothing_to_compare(target: Target) -> None:
+    started = track(multiprocessing.active_children)
     with pytest.raises(
         Different, match=r"cannot compare runs of .*: seed 3 produced no trace: .* exit code 7"
     ):
         check_same(target("dies_once"), 3)
-    assert multiprocessing.active_children() == []
+    assert started() == []

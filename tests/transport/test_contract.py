@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import itertools
-import os
 import random
 from contextvars import ContextVar
 
@@ -13,6 +12,7 @@ import pytest
 
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import vectored_write
+from tests.resources import descriptors, track
 from tests.transport.recorder import LinkHarness, Recorder, link_of
 
 pytestmark = pytest.mark.both_loops
@@ -306,7 +306,7 @@ async def test_a_connect_cancelled_at_any_turn_leaves_nothing_behind(link_harnes
     first, accepted = await link_harness.pair()  # the first link of a loop opens more than itself
     link_of(first).close()
     await asyncio.gather(first.lost, accepted.lost)
-    descriptors = _descriptors()
+    opened = track(descriptors)
     for turns in range(25):
         client = Recorder()
         task = asyncio.create_task(
@@ -322,10 +322,10 @@ async def test_a_connect_cancelled_at_any_turn_leaves_nothing_behind(link_harnes
         if client.link is not None:
             await client.lost
     for _ in range(TURNS_TO_SETTLE):
-        if _descriptors() == descriptors:
+        if not opened() and all(server.lost.done() for server in link_harness.servers):
             break
         await asyncio.sleep(0)
-    assert _descriptors() == descriptors
+    assert opened() == []
     assert all(server.lost.done() for server in link_harness.servers)
     await link_harness.pair()
 
@@ -335,7 +335,3 @@ async def test_a_link_reports_the_name_of_its_peer(link_harness: LinkHarness) ->
     assert link_of(client).get_extra_info("peername")
     assert link_of(server).get_extra_info("sockname")
     assert link_of(client).get_extra_info("no such thing", "default") == "default"
-
-
-def _descriptors() -> int:
-    return len(os.listdir("/dev/fd"))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from typing import Any, cast
@@ -18,6 +17,7 @@ from rpcfw._core.metadata import Metadata, unpack_metadata
 from rpcfw._protocols.native.datagram import DatagramChannel
 from rpcfw._protocols.native.wire.frames import HEADER_BYTES, split_metadata
 from rpcfw.middleware import ConcurrencyLimit
+from tests.resources import descriptors, track
 from tests.seed import seeded_rng
 from tests.support.contract import KINDS, Contract, Service, Step, call
 from tests.support.harness import QUIET
@@ -86,9 +86,9 @@ async def test_a_call_too_large_for_a_datagram_is_rejected_with_the_fix(datagram
 @pytest.mark.posix(reason="the test counts descriptors in /dev/fd")
 async def test_first_calls_at_the_same_time_share_one_socket(datagrams: Datagrams) -> None:
     service, _, _, stub = datagrams
-    before = len(os.listdir("/dev/fd"))
+    opened = track(descriptors)
     await asyncio.gather(*(stub.tell(str(number)) for number in range(10)))
-    assert len(os.listdir("/dev/fd")) == before + 1
+    assert len(opened()) == 1
     await service.event_log.until("told", 10)
 
 
