@@ -84,11 +84,19 @@ async def test_a_call_too_large_for_a_datagram_is_rejected_with_the_fix(datagram
 
 
 @pytest.mark.posix(reason="the test counts descriptors in /dev/fd")
-async def test_first_calls_at_the_same_time_share_one_socket(datagrams: Datagrams) -> None:
+async def test_first_calls_at_the_same_time_share_one_socket(datagrams: Datagrams, monkeypatch) -> None:
     service, _, _, stub = datagrams
+    openings, open_socket = [], DatagramChannel._open
+
+    async def open_slowly(channel):
+        openings.append(channel)
+        await asyncio.sleep(0)  # as when a host name is resolved
+        await open_socket(channel)
+
+    monkeypatch.setattr(DatagramChannel, "_open", open_slowly)
     opened = track(descriptors)
     await asyncio.gather(*(stub.tell(str(number)) for number in range(10)))
-    assert len(opened()) == 1
+    assert len(openings) == len(opened()) == 1
     await service.event_log.until("told", 10)
 
 
