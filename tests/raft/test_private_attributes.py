@@ -20,8 +20,9 @@ import pytest
 import rpcfw
 from rpcfw import raft
 from rpcfw._core.interface.dependencies import warn_once
-from rpcfw.raft.services import private_attributes
 from rpcfw.raft.services.corrections import Comparison
+from rpcfw.raft.services.private_attributes import saving
+from rpcfw.raft.services.private_attributes.declarations import private_layouts
 from tests.raft.test_replicated_deploys import simulated
 from tests.raft.test_replicated_state import machine_of
 
@@ -228,7 +229,7 @@ def test_the_values_of_one_attribute_are_compared_together():
     counts = []
     for size in 2, 20:
         machine.instance.baskets = [Basket(items=[used("tea", uses)]) for uses in range(size)]
-        with mock.patch.object(private_attributes, "Comparison", wraps=Comparison) as comparison:
+        with mock.patch.object(saving, "Comparison", wraps=Comparison) as comparison:
             machine.load(machine.save())
         assert [basket._first._uses for basket in machine.instance.baskets] == [*range(size)]
         counts.append(comparison.call_count)
@@ -438,7 +439,7 @@ async def test_a_rolling_upgrade_that_changes_a_default_leaves_all_members_the_s
 
 def test_only_a_default_that_could_be_stored_is_described():
     def layouts(default):
-        return private_attributes.private_layouts("items", holder(Any, default))
+        return private_layouts("items", holder(Any, default))
 
     assert layouts({1, 9}) == layouts({9, 1}) != layouts({1})
     assert layouts(random.Random(1)) == layouts(random.Random(2))

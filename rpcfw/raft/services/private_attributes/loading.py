@@ -1,237 +1,29 @@
-"""Stores the private attributes of pydantic models in a snapshot, as corrections (see `corrections`).
-
-Encoding a model omits them, and decoding gives them their defaults or derives them again. A value that differs from
-that result is stored whole. It is never corrected in place, because a derived value may be part of another object.
-A value that cannot be stored is omitted, and never prevents a snapshot.
-
-Members do not compare private attributes, because a read may fill one on a single member.
-"""
+"""Restores private attributes from a snapshot, and detects the deploys that would lose their values."""
 
 from __future__ import annotations
 
-import collections
 import functools
-from collections.abc import Callable, Container, Iterable, Iterator, Sized
+from collections.abc import Callable, Container, Iterator, Sized
 from itertools import filterfalse
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
-from rpcfw._core.hints import class_hints
-from rpcfw._core.hints.scope import UnresolvedAnnotation
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.renames import Rename, field_lists, find_renames, removed_fields, would_lose
-from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Union, node_of
-from rpcfw._core.tree.classes import per_class
 from rpcfw.errors import InterfaceError
-from rpcfw.middleware.idempotency.digest import digest_of
 from rpcfw.raft.services import values
-from rpcfw.raft.services.corrections import (
-    DATA_TYPES,
-    MISSING,
-    SHARED,
-    Comparison,
-    Correction,
-    Corrector,
-    Place,
-    ValueColumn,
-)
+from rpcfw.raft.services.corrections import DATA_TYPES, MISSING, SHARED, Correction, Corrector, Place
 from rpcfw.raft.services.initial_state import field_names
-from rpcfw.raft.services.layout import description_of
+from rpcfw.raft.services.private_attributes.declarations import (
+    DECLARED,
+    layout_path,
+    private_hints,
+    private_names,
+    private_type,
+)
 from rpcfw.raft.services.relocation import PRIVATE, is_private, relocated
-
-logger = get_logger("rpcfw_raft")
-
-_DECLARED = "declared"
-"""The kind of correction whose data is a private attribute, encoded as the type that its class declares."""
-
-
-def private_layouts(attribute: str, declared: object) -> dict[str, str]:
-    """Describe the private attributes inside an attribute of a service.
-
-    A path such as `carts:_seen` has the type, and `carts:_seen=` the default. A value that equals the default is not
-    stored, so a new default changes the state, and members must copy it.
-    """
-    found = collections.defaultdict[str, set[str]](set)
-    nodes = [*node_of(declared).walk()]
-    for node in nodes:  # also visits the nodes that the loop appends
-        for name in _names_of(node.cls):
-            hint = _hints_of(node.cls).get(name, Any)
-            found[_path(attribute, name)].add(description_of(hint))
-            found[_path(attribute, f"{name}=")].add(_description_of_default(node.cls, name, hint))
-            nodes += [each for each in node_of(hint).walk() if each not in nodes]
-    return {path: " ".join(sorted(descriptions)) for path, descriptions in found.items()}
-
-
-def _description_of_default(cls: Any, name: str, declared: Any) -> str:
-    """Return a checksum of a default. A factory is not called, because its results may differ between members."""
-    default = cls.__private_attributes__[name].default
-    try:
-        values.encode(name, declared, default)
-        return digest_of((default,), generated=False).hex()
-    except Exception:
-        # An object that is not data, such as a random generator, may differ between members too.
-        return ""
-
-
-def _path(attribute: str, name: str) -> str:
-    return f"{attribute}:{name}"
-
-
-def _names_of(cls: type) -> Iterable[str]:
-    return getattr(cls, "__private_attributes__", ())
-
-
-@per_class
-def _hints_of(cls: type) -> dict[str, Any]:
-    try:
-        return class_hints(cls)
-    except UnresolvedAnnotation:  # pydantic does not evaluate the annotation of a private attribute
-        return {}
-
-
-def _type_of(model: Any, name: str) -> Any:
-    """Return the annotation of a private attribute, or else the class of the value that a new model has."""
-    return _hints_of(type(model)).get(name) or type(getattr(model, name, None))
-
-
-# ----------------------------------------------------------------------------------------------------- saving
-
-
-class _Slot(NamedTuple):
-    """The position of a model in its column, its private attribute, and the value that decoding gives the attribute."""
-
-    at: int
-    value: Any
-    derived: Any
-
-
-class _Way(NamedTuple):
-    """The value that a way of storing would restore, and the kind and data of its correction, if it needs one."""
-
-    restored: Any
-    kind: str = ""
-    data: Any = None
-
-
-def state_corrections(live: dict[str, Any], restored: dict[str, Any]) -> tuple[list[Correction], list[str]]:
-    """Return the result of `corrections_for`, with further corrections for private attributes."""
-    state = Comparison(ValueColumn(name, [live[name]], [restored[name]]) for name in restored)
-    if any(_names_of(cls) for column in state.mutable for cls in column.classes):
-        _PrivateAttributes(state).compare()
-    return state.all_corrections(), state.losses
-
-
-class _PrivateColumn(ValueColumn):
-    """One private attribute of some of the models in a column."""
-
-    def __init__(self, models: ValueColumn, name: str, slots: list[_Slot], restored: list[Any]) -> None:
-        super().__init__(name, [slot.value for slot in slots], restored)
-        self._models = models
-        self._model_slots = slots
-
-    def _root_place(self, at: int) -> Place:
-        return [*self._models.place(self._model_slots[at].at), PRIVATE, self._step]
-
-
-class _PrivateAttributes:
-    """Extends the comparison of a state to the private attributes of its models."""
-
-    def __init__(self, state: Comparison) -> None:
-        self._state = state
-        self._known_ids = {each for column in state.mutable for each in column.mutable_ids()}
-
-    def compare(self) -> None:
-        visited: set[int] = set()
-        for column in self._state.mutable:  # also visits the columns that the loop appends
-            classes = set(filter(_names_of, column.classes))
-            positions = collections.defaultdict[type, list[int]](list)
-            for at, model in enumerate(column.live if classes else ()):
-                # A shared model is restored from its first place.
-                is_restored = type(model) in classes and _names_of(type(column.restored[at]))
-                if is_restored and id(model) not in visited:
-                    visited.add(id(model))
-                    positions[type(model)].append(at)
-            for cls, each in positions.items():
-                for name in _names_of(cls):
-                    if not self._add_attribute(column, each, name):
-                        warn_once(
-                            f"a snapshot cannot store {cls.__name__}.{name}, so a restart resets it; "
-                            "if it is state, annotate it with a type that a field can have"
-                        )
-
-    def _add_attribute(self, models: ValueColumn, positions: list[int], name: str) -> bool:
-        """Add the corrections for one private attribute of some models, and return whether they restore all values."""
-        shared: list[_Slot] = []
-        slots: list[_Slot] = []
-        for at in positions:
-            derived = (getattr(models.restored[at], PRIVATE) or {}).get(name, MISSING)
-            value = (getattr(models.live[at], PRIVATE) or {}).get(name, derived)
-            if value is derived:
-                continue
-            group = shared if id(value) in self._known_ids else slots
-            group.append(_Slot(at, value, derived))
-        # These objects are stored in another place, as a `_parent` is, so they only need to be shared.
-        self._state.mutable.append(_PrivateColumn(models, name, shared, [MISSING] * len(shared)))
-        # One value can make the comparison of many fail, so try those that remain individually.
-        lost = [slot for slot in self._add(models, name, slots) if self._add(models, name, [slot])]
-        return not lost
-
-    def _add(self, models: ValueColumn, name: str, slots: list[_Slot]) -> list[_Slot]:
-        """Restore values in the first way that works, which is the smallest. Return the slots that remain."""
-        for way_of in _derive, _as_data, _as_declared:
-            try:
-                ways = [way_of(models.restored[slot.at], name, slot) for slot in slots]
-                chosen = [slot for slot, way in zip(slots, ways, strict=True) if way]
-                column = _PrivateColumn(models, name, chosen, [way.restored for way in ways if way])
-                found = Comparison([column])
-            except Exception as error:  # a private attribute can hold any object, with any `__eq__`
-                logger.debug("%s failed for the private attribute %s: %r", way_of.__name__, name, error)
-                continue
-            would_change_derived_value = way_of is _derive and found.corrections
-            if found.losses or would_change_derived_value:
-                continue
-            for at, way in enumerate(filter(None, ways)):
-                if way.kind:
-                    self._state.corrections.append((way.kind, way.data, [column.place(at)]))
-            self._state.corrections += found.corrections
-            self._state.mutable += found.mutable
-            self._known_ids.update(each for column in found.mutable for each in column.mutable_ids())
-            slots = [slot for slot, way in zip(slots, ways, strict=True) if not way]
-        return slots
-
-
-def _derive(_model: Any, _name: str, slot: _Slot) -> _Way | None:
-    cls = type(slot.value)
-    if cls is not type(slot.derived):
-        return None
-    equality: object = cls.__eq__
-    has_no_equality = equality is object.__eq__  # as for a lock; `Comparison` then decides
-    return _Way(slot.derived) if has_no_equality or slot.value == slot.derived else None
-
-
-def _as_data(_model: Any, _name: str, slot: _Slot) -> _Way | None:
-    """Store built-in data, which needs no annotation. A further correction restores a deque or a `Counter`."""
-    data = [*slot.value] if isinstance(slot.value, collections.deque) else slot.value
-    if kind := _data_type_of(type(data)):
-        encoded = msgspec.msgpack.encode(data)
-        return _Way(msgspec.msgpack.decode(encoded, type=kind), "data", (encoded, kind.__name__))
-    return None
-
-
-@per_class
-def _data_type_of(cls: type) -> type | None:
-    return next((base for base in cls.__mro__ if base in DATA_TYPES.values()), None)
-
-
-def _as_declared(model: Any, name: str, slot: _Slot) -> _Way:
-    declared = _type_of(model, name)
-    encoded = bytes(values.encode(name, declared, slot.value))
-    return _Way(values.decode(name, declared, encoded), _DECLARED, encoded)
-
-
-# ---------------------------------------------------------------------------------------------------- loading
 
 
 class PrivateRename(Rename):
@@ -251,8 +43,8 @@ def renames_to_private(
     """Yield each field `name` of a stored value whose model now has `_name` instead, if that is in `new_names`."""
     for model, field, encoded in removed_fields(declared, data, classes):
         name = f"_{field}"
-        if name in new_names and name in _names_of(type(model)):
-            hint = _hints_of(type(model)).get(name, Any)
+        if name in new_names and name in private_names(type(model)):
+            hint = private_hints(type(model)).get(name, Any)
             if would_lose(encoded, node_of(hint), getattr(model, name, MISSING)):
                 yield PrivateRename(type(model).__name__, field, name)
 
@@ -303,7 +95,7 @@ class StateCorrector(Corrector):
         return True
 
     def _correct(self, place: Place, kind: str, data: Any) -> None:
-        if kind in ("data", _DECLARED) and is_private(place):
+        if kind in ("data", DECLARED) and is_private(place):
             self._restore(place, kind, data)
         else:
             super()._correct(place, kind, data)
@@ -327,7 +119,7 @@ class StateCorrector(Corrector):
         name = place[-1]
         # A class may derive the value again, for example from a renamed field, but not from another attribute.
         is_derived = source[0] == place[0] and not _is_empty(getattr(model, name, None))
-        if name in _names_of(type(model)) and not is_derived:
+        if name in private_names(type(model)) and not is_derived:
             raise ValueError(
                 f"the private attribute {type(model).__name__}.{name} refers to an object in {source[0]}, "
                 "at a place that this version lacks; start the previous version, assign it a copy in a command, "
@@ -344,21 +136,21 @@ class StateCorrector(Corrector):
                 self._detect_renamed_field(place[:-2])
             return
         name = place[-1]
-        if name not in _names_of(type(model)):
+        if name not in private_names(type(model)):
             encoded = data[0] if kind == "data" else data
             self._discard(place, model, shared, encoded)
             return
         held = getattr(model, PRIVATE)
-        is_retyped = self._has_changed.get(_path(place[0], name), False)
-        if kind == _DECLARED:
+        is_retyped = self._has_changed.get(layout_path(place[0], name), False)
+        if kind == DECLARED:
             _assign(model, name, data)
             if is_retyped:
-                self._renames += find_renames(_type_of(model, name), data)
+                self._renames += find_renames(private_type(model, name), data)
             return
         held[name] = shared if kind == SHARED else msgspec.msgpack.decode(data[0], type=DATA_TYPES[data[1]])
         # Converting a shared object would copy it, so only its class is checked. Other data is always converted.
         cls = type(shared) if kind == SHARED else object
-        if is_retyped and not _accepts(_hints_of(type(model)).get(name, Any), cls):
+        if is_retyped and not _accepts(private_hints(type(model)).get(name, Any), cls):
             self._retyped.append((model, name))
 
     def _detect_renames_of_shared(self, corrections: list[Correction]) -> None:
@@ -379,7 +171,7 @@ class StateCorrector(Corrector):
         for new in self._gained_by(place[0], cls, PRIVATE in outer):
             moved = [*outer, new, *inner]
             had_both = any({old, new} <= fields for fields in self._classes_of(place[0]))
-            if not had_both and self._exists(moved) and _names_of(type(self._get(moved))):
+            if not had_both and self._exists(moved) and private_names(type(self._get(moved))):
                 self._renames.append(PrivateRename(cls.__name__, old, new))
 
     def _discard(self, place: Place, model: Any, shared: Any, encoded: Any) -> None:
@@ -387,7 +179,7 @@ class StateCorrector(Corrector):
         attribute, name = place[0], place[-1]
         owner = type(model).__name__
         gained = {}
-        if _path(attribute, name) in self._has_changed:
+        if layout_path(attribute, name) in self._has_changed:
             gained = self._gained_by(attribute, type(model), PRIVATE in place[:-2])
         fitting = [each for each, declared in gained.items() if _could_hold(declared, shared, encoded)]
         if not fitting:
@@ -398,13 +190,13 @@ class StateCorrector(Corrector):
 
     def _find_gained(self, attribute: str, cls: type, is_in_private: bool) -> dict[str, Any]:
         """Return the private attributes and fields that a class has gained, with their types."""
-        names = [name for name in _names_of(cls) if _path(attribute, name) not in self._has_changed]
+        names = [name for name in private_names(cls) if layout_path(attribute, name) not in self._has_changed]
         if not is_in_private:  # a snapshot does not list the fields of such a class
             fields = set[str]().union(*field_lists(cls)[:1])
             # Classes are stored without their names, so the writer's version is the one with the most similar fields.
             stored = min(self._classes_of(attribute), key=lambda each: len(each ^ fields), default=set[str]())
             names += sorted(fields - stored)
-        return {name: _hints_of(cls).get(name, Any) for name in names}
+        return {name: private_hints(cls).get(name, Any) for name in names}
 
 
 def _corrects_field(correction: Correction) -> bool:
@@ -442,7 +234,7 @@ def _accepts(declared: object, cls: type) -> bool:
 def _assign(model: Any, name: str, encoded: Any) -> None:
     """Decode a private attribute as its declared type. Raises `ValueError` if the value does not fit."""
     try:
-        getattr(model, PRIVATE)[name] = values.decode(name, _type_of(model, name), encoded)
+        getattr(model, PRIVATE)[name] = values.decode(name, private_type(model, name), encoded)
     except ValueError as error:
         raise _mismatch(model, name, error) from error
 
