@@ -20,6 +20,7 @@ import pytest
 import rpcfw
 import rpcfw.blocking
 from rpcfw._client.thread_calls import ThreadCall
+from tests.resources import track
 
 ROOT = Path(__file__).parents[1]
 
@@ -198,12 +199,13 @@ class Stdin:
 
 
 def test_closing_does_not_wait_for_an_iterable_that_blocks(endpoint: str) -> None:
+    started = track(threading.enumerate)
     client = rpcfw.blocking.connect(endpoint)
     stdin = Stdin()
     with ThreadPoolExecutor(1) as pool:
         total = pool.submit(client.stub(Shelf).total, stdin)
         assert stdin.asked.wait(30)
-        (reader,) = [thread for thread in threading.enumerate() if thread.name == "rpcfw-items"]
+        (reader,) = [thread for thread in started() if thread.name == "rpcfw-items"]
         assert reader.daemon  # so neither does the end of the process
         closing = threading.Thread(target=client.close)
         closing.start()
@@ -221,9 +223,10 @@ def test_closing_does_not_wait_for_an_iterable_that_blocks(endpoint: str) -> Non
 
 
 def test_an_iterable_is_read_no_further_than_the_call_needs(client: rpcfw.BlockingClient) -> None:
+    started = track(threading.enumerate)
     stdin = Stdin()
     assert client.stub(Shelf).first(stdin) == 1
-    readers = [thread for thread in threading.enumerate() if thread.name == "rpcfw-items"]
+    readers = [thread for thread in started() if thread.name == "rpcfw-items"]
     stdin.typed.set()
     for reader in readers:
         reader.join(30)

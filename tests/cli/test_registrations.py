@@ -21,6 +21,7 @@ from rpcfw._cli.serve.worker_group import WorkerGroup, WorkerStatus
 from rpcfw._core.endpoint import without_password
 from rpcfw.health import Status
 from tests.cli.conftest import TIMEOUT_S, Rpcfw, Running, Start
+from tests.resources import track
 
 FREE_PORT = ("--listen", "tcp://127.0.0.1:0")
 
@@ -231,6 +232,7 @@ def test_a_taken_port_of_probes_is_reported(start: Start) -> None:
 @pytest.mark.parametrize("listen", ["127.0.0.1:{taken}", "8080"])
 def test_probes_that_cannot_listen_leave_no_thread(listen, monkeypatch):
     """Such a thread could start another while the interpreter exits."""
+    started = track(threading.enumerate)
     run, join, joining = asyncio.run, threading.Thread.join, threading.Event()
 
     def slow_run(main):
@@ -246,7 +248,7 @@ def test_probes_that_cannot_listen_leave_no_thread(listen, monkeypatch):
     monkeypatch.setattr(threading.Thread, "join", noticed_join)
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(CommandError, match="--probes"):
         ProbeThread(listen.format(taken=taken.getsockname()[1])).__enter__()
-    assert "rpcfw-probes" not in [thread.name for thread in threading.enumerate()]
+    assert "rpcfw-probes" not in [thread.name for thread in started()]
 
 
 SICK = """

@@ -15,6 +15,7 @@ from rpcfw import RpcError, blocking, naming
 from tests.client.test_blocking_environments import Adder
 from tests.docs.pages import ROOT
 from tests.protocols.native.one_way import block
+from tests.resources import track
 
 
 @rpcfw.service("tests.Worker")
@@ -48,6 +49,7 @@ def test_the_functions_have_the_parameters_of_the_async_ones(name):
 
 @pytest.mark.parametrize("target", ["server", "endpoint"])
 def test_a_name_lasts_for_its_block(target, url):
+    started = track(threading.enumerate)
     with blocking.serve(Worker("a")) as server:
         arguments = [server] if target == "server" else [server.endpoint, Worker]
         with blocking.bind(f"{url}/a", *arguments) as binding:
@@ -63,7 +65,7 @@ def test_a_name_lasts_for_its_block(target, url):
                 pass
         assert blocking.names(url) == {}
         binding.leave()
-    assert "rpcfw-client" not in [thread.name for thread in threading.enumerate()]
+    assert "rpcfw-client" not in [thread.name for thread in started()]
 
 
 @pytest.mark.parametrize("end", ["drain", "close"])
