@@ -5,6 +5,7 @@ import datetime
 import itertools
 import random
 import zoneinfo
+from typing import Any
 
 import pydantic
 import pytest
@@ -154,6 +155,117 @@ def test_a_validator_cannot_rename_a_field_whose_models_have_stored_private_attr
         deployed(first, **types | {"games": list[RenamedGame]})
 
 
+def converting(convert):
+    return pydantic.model_validator(mode="before")(classmethod(lambda _, data: convert(data)))
+
+
+def renaming(old, new):
+    return converting(lambda data: {new if name == old else name: value for name, value in data.items()})
+
+
+def test_an_empty_derived_list_follows_a_renamed_field(caplog):
+    class Cart(pydantic.BaseModel):
+        items: list[str]
+        _active: list[str]
+
+        def model_post_init(self, context):
+            self._active = self.items
+
+    class RenamedCart(pydantic.BaseModel):
+        lines: list[str]
+        _active: list[str]
+        rename = renaming("items", "lines")
+
+        def model_post_init(self, context):
+            self._active = self.lines
+
+    first = machine_of(carts=list[Cart])
+    first.instance.carts.append(Cart(items=[]))
+    [cart] = deployed(first, carts=list[RenamedCart]).instance.carts
+    assert cart._active is cart.lines
+    assert "has no field 'items'" in caplog.text
+
+
+def test_a_derived_private_attribute_follows_a_field_that_becomes_a_dict(caplog):
+    class KeyedGame(pydantic.BaseModel):
+        seats: dict[str, Account]
+        _host: Account | None = None
+        convert = converting(lambda data: {"seats": {"host": data["home"][0]}} if "home" in data else data)
+
+        def model_post_init(self, context):
+            self._host = self.seats["host"]
+
+    first = machine_of(games=list[Game])
+    first.instance.games.append(Game(home=[account()]))
+    [game] = deployed(first, games=list[KeyedGame]).instance.games
+    assert game._host is game.seats["host"]
+    assert "has no field 'home'" in caplog.text
+
+
+def test_a_rename_does_not_reset_a_derived_private_attribute_that_a_command_has_changed():
+    first = machine_of(games=list[Game])
+    first.instance.games.append(game := Game(home=[account(), account()]))
+    game._host = game.home[1]
+    with pytest.raises(ValueError, match=r"RenamedGame\._host refers to an object in games"):
+        deployed(first, games=list[RenamedGame])
+
+
+def test_a_default_does_not_replace_an_object_in_a_removed_field():
+    class Club(pydantic.BaseModel):
+        name: str = ""
+        _best: Team = Team("nobody")
+
+    class ClubWithTeams(Club):
+        teams: list[Team]
+
+    first = machine_of(clubs=list[ClubWithTeams])
+    first.instance.clubs.append(club := ClubWithTeams(teams=[Team("red")]))
+    club._best = club.teams[0]
+    with pytest.raises(ValueError, match=r"Club\._best refers to an object in clubs"):
+        deployed(first, clubs=list[Club])
+
+
+def test_a_rename_is_detected_although_another_class_has_both_names():
+    audit = pydantic.create_model("Audit", user=str, customer=str, at=int)
+
+    class Order(pydantic.BaseModel):
+        user: Account
+        audits: list[audit] = []
+
+    class RenamedOrder(pydantic.BaseModel):
+        customer: Account
+        audits: list[audit] = []
+        rename = renaming("user", "customer")
+
+    first = machine_of(orders=list[Order])
+    first.instance.orders.append(Order(user=account(logins=3)))
+    with pytest.raises(ValueError, match=r"user.*customer.*copy them in a command"):
+        deployed(first, orders=list[RenamedOrder])
+
+
+def test_a_validator_cannot_rename_a_field_whose_models_refer_to_other_objects():
+    first = machine_of(teams=list[Team], games=list[Game])
+    first.instance.teams.append(red := Team("red"))
+    first.instance.games.append(Game(home=[account(team=red)]))
+    with pytest.raises(ValueError, match=r"home.*hosts.*copy them in a command"):
+        deployed(first, teams=list[Team], games=list[RenamedGame])
+
+
+def test_a_validator_can_rename_a_field_whose_models_derive_their_references(caplog):
+    class Season(pydantic.BaseModel):
+        games: list[Game]
+
+    class RenamedSeason(pydantic.BaseModel):
+        matches: list[Game]
+        rename = renaming("games", "matches")
+
+    first = machine_of(seasons=list[Season])
+    first.instance.seasons.append(Season(games=[Game(home=[account()])]))
+    [game] = deployed(first, seasons=list[RenamedSeason]).instance.seasons[0].matches
+    assert game._host is game.home[0]
+    assert "has no field 'games'" in caplog.text
+
+
 @pytest.mark.parametrize("names", [*itertools.permutations(["teams", "players", "captains"])])
 @pytest.mark.parametrize("is_private", [False, True])
 def test_a_returning_attribute_does_not_undo_a_change_to_a_shared_object(names, is_private):
@@ -187,6 +299,66 @@ def test_attributes_that_were_removed_in_turn_return_with_their_shared_objects()
     second = deployed(first, teams=list[Team], count=list[int])
     state = deployed(deployed(second, count=list[int]), **types).instance
     assert state.players[0].team is state.accounts[0]._team is state.teams[0]
+
+
+@pytest.mark.parametrize("returns_first", [[], ["players"], ["captains"]])
+@pytest.mark.parametrize("names", [*itertools.permutations(["players", "captains"])])
+def test_attributes_that_were_removed_in_turn_return_with_their_last_values(names, returns_first):
+    players = dict[str, Player]
+    first = machine_of(**dict.fromkeys(names, players), count=int)
+    red = Team("red")
+    first.instance.players.update(ada=Player(red), bob=Player(red))
+    first.instance.captains["bob"] = first.instance.players["bob"]
+    second = deployed(first, players=players, count=int)
+    second.instance.players["bob"].team = Team("blue")
+    third = deployed(deployed(second, count=int), **dict.fromkeys(returns_first, players), count=int)
+    state = deployed(third, **dict.fromkeys(names, players), count=int).instance
+    assert state.players == {"ada": Player(red), "bob": Player(Team("blue"))}
+
+
+def without_accounts(cls=Account):
+    """Return a machine whose removed accounts refer to the first of its teams."""
+    first = machine_of(teams=list[Team], accounts=list[cls], count=int)
+    first.instance.teams += [Team("red"), Team("blue")]
+    first.instance.accounts += [cls(), cls()]
+    for item in first.instance.accounts:
+        item._team = first.instance.teams[0]
+    return deployed(first, teams=list[Team], count=int)
+
+
+@pytest.mark.parametrize("remaining", [{}, {"teams": list[Team]}])
+@pytest.mark.parametrize("change_list", [list.reverse, list.clear])
+def test_a_returning_private_attribute_keeps_its_object_if_the_list_has_changed(change_list, remaining):
+    second = without_accounts()
+    change_list(second.instance.teams)
+    third = deployed(second, **remaining, count=int)
+    ada, bob = deployed(third, teams=list[Team], accounts=list[Account], count=int).instance.accounts
+    assert ada._team == Team("red")
+    assert ada._team is bob._team
+
+
+def test_a_private_attribute_keeps_its_object_if_the_attribute_with_it_returns_earlier():
+    types = {"teams": list[Team], "accounts": list[Account], "count": int}
+    first = machine_of(**types)
+    first.instance.teams += [Team("red"), Team("blue")]
+    first.instance.accounts.append(account(team=first.instance.teams[0]))
+    third = deployed(deployed(first, count=int), teams=list[Team], count=int)
+    third.instance.teams.reverse()
+    assert deployed(third, **types).instance.accounts[0]._team == Team("red")
+
+
+def test_a_returning_private_attribute_only_needs_a_type_if_the_list_has_changed():
+    class Untyped(pydantic.BaseModel):
+        _team: Any = None
+
+    types = {"teams": list[Team], "accounts": list[Untyped], "count": int}
+    second = without_accounts(Untyped)
+    state = deployed(second, **types).instance
+    assert state.accounts[0]._team is state.teams[0]
+    second.instance.teams.reverse()
+    with pytest.raises(ValueError, match=r"Untyped\._team refers to a Team.*annotate it"):
+        deployed(second, **types)
+    assert deployed(second, **types | {"accounts": list[Account]}).instance.accounts[0]._team == Team("red")
 
 
 TYPES = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Container, Iterator, Sized
+from collections.abc import Callable, Container, Iterator
 from itertools import filterfalse
 from typing import Any
 
@@ -14,7 +14,16 @@ from rpcfw._core.renames import Rename, field_lists, find_renames, removed_field
 from rpcfw._core.tree import Union, node_of
 from rpcfw.errors import InterfaceError
 from rpcfw.raft.services import values
-from rpcfw.raft.services.corrections import DATA_TYPES, MISSING, SHARED, Correction, Corrector, Place
+from rpcfw.raft.services.corrections import (
+    DATA_TYPES,
+    MISSING,
+    SHARED,
+    Comparison,
+    Correction,
+    Corrector,
+    Place,
+    ValueColumn,
+)
 from rpcfw.raft.services.initial_state import field_names
 from rpcfw.raft.services.private_attributes.declarations import (
     DECLARED,
@@ -70,22 +79,23 @@ class StateCorrector(Corrector):
         self._renames: list[Rename] = []
         # The model and the name of each restored private attribute whose type has changed.
         self._retyped: list[tuple[Any, str]] = []
-        self._gained_by: Callable[[str, type, bool], dict[str, Any]] = functools.cache(self._find_gained)
+        self._gained_by: Callable[[str, type, bool, str], dict[str, Any]] = functools.cache(self._find_gained)
 
     def apply_all(self, corrections: list[Correction]) -> list[Rename]:
         """Apply a snapshot's corrections. Return the renames that would lose the values of private attributes."""
-        current = [each for each in corrections if self._is_current(each[2])]
-        outdated = [each for each in corrections if not self._is_current(each[2])]
-        # These come first, because a place below a dict key only exists once that key has been corrected.
-        self.apply(filter(_corrects_field, current))
-        remaining = [*filterfalse(_corrects_field, current)]
-        if any(self._has_changed.values()) and any(map(_involves_private, remaining)):
-            self._detect_renames_of_shared(remaining)
-            remaining = relocated(remaining, self._exists)
-        self.apply(remaining + outdated)
+        self._apply_stored(corrections)
         for model, name in self._retyped:
             _convert(model, name)
         return self._renames
+
+    def _apply_stored(self, corrections: list[Correction]) -> None:
+        # These come first, because a place below a dict key only exists once that key has been corrected.
+        self.apply(filter(_corrects_field, corrections))
+        remaining = [*filterfalse(_corrects_field, corrections)]
+        if any(self._has_changed.values()) and any(map(_involves_private, remaining)):
+            self._detect_renames_of_shared(remaining)
+            remaining = relocated(remaining, self._exists)
+        self.apply(remaining)
 
     def _exists(self, place: Place) -> bool:
         try:
@@ -101,30 +111,42 @@ class StateCorrector(Corrector):
             super()._correct(place, kind, data)
 
     def _share(self, objects: list[list[Place]]) -> None:
-        for places in objects:
-            source, *others = places
-            is_current = self._is_current(places)
-            for place in filter(is_private, others):
-                if is_current and not self._exists(source):
-                    self._reject_lost_object(place, source)
-                elif is_current or self._is_outdated(place):
-                    self._restore(place, SHARED, source)
+        for places in filter(self._is_current, objects):
+            self._restore_references(places)
         super()._share(objects)
 
-    def _reject_lost_object(self, place: Place, source: Place) -> None:
-        """Raise `ValueError` if a private attribute loses its object, which was only stored at `source`."""
-        if not self._exists(place[:-2]):
-            return
-        model = self._get(place[:-2])
-        name = place[-1]
-        # A class may derive the value again, for example from a renamed field, but not from another attribute.
-        is_derived = source[0] == place[0] and not _is_empty(getattr(model, name, None))
-        if name in private_names(type(model)) and not is_derived:
-            raise ValueError(
-                f"the private attribute {type(model).__name__}.{name} refers to an object in {source[0]}, "
-                "at a place that this version lacks; start the previous version, assign it a copy in a command, "
-                "and stop gracefully"
-            )
+    def _restore_references(self, places: list[Place]) -> None:
+        """Set the private attributes that refer to a shared object, which is stored at its first place."""
+        source, *others = places
+        lost = []
+        for place in filter(is_private, others):
+            if self._exists(source) and self._exists(place[:-2]):
+                self._restore(place, SHARED, source)
+            else:
+                lost.append(place)
+        if lost:
+            self._reject_lost_references(lost, places)
+
+    def _reject_lost_references(self, lost: list[Place], places: list[Place]) -> None:
+        """Prevent the start if a private attribute loses its object, unless its class has derived it again."""
+        copy_ids = {
+            id(value) for place in filterfalse(is_private, places) for value in self._values_at(place)
+        }
+        for place in lost:
+            name = place[-1]
+            for model in self._values_at(place[:-2]):
+                value_id = id(getattr(model, name, None))
+                if name not in private_names(type(model)) or value_id in (copy_ids or _ids_in_fields(model)):
+                    continue
+                if self._exists(place[:-2]):
+                    raise _lost_object(model, name, places[0])
+                self._detect_renamed_field(place[:-2])
+
+    def _values_at(self, place: Place) -> list[Any]:
+        """Return the value at a place, or else those that it may have become through a renamed field."""
+        if self._exists(place):
+            return [self._get(place)]
+        return [value for _, value in self._renamed_values(place)]
 
     def _restore(self, place: Place, kind: str, data: Any) -> None:
         """Set a private attribute. For a shared object, `data` is the place that has it."""
@@ -163,16 +185,21 @@ class StateCorrector(Corrector):
 
     def _detect_renamed_field(self, place: Place) -> None:
         """Record a rename if a missing model is in a new field, where a validator put it without its private values."""
+        for rename, value in self._renamed_values(place):
+            if private_names(type(value)):
+                self._renames.append(rename)
+
+    def _renamed_values(self, place: Place) -> Iterator[tuple[PrivateRename, Any]]:
+        """Yield each new field that makes a missing place exist, and the value that the place then has."""
         missing = next(at for at in range(len(place)) if not self._exists(place[: at + 1]))
         outer, old, inner = place[:missing], place[missing], place[missing + 1 :]
         cls = self._get(outer).__class__
         if not field_names(cls):
             return
-        for new in self._gained_by(place[0], cls, PRIVATE in outer):
+        for new in self._gained_by(place[0], cls, PRIVATE in outer, old):
             moved = [*outer, new, *inner]
-            had_both = any({old, new} <= fields for fields in self._classes_of(place[0]))
-            if not had_both and self._exists(moved) and private_names(type(self._get(moved))):
-                self._renames.append(PrivateRename(cls.__name__, old, new))
+            if self._exists(moved):
+                yield PrivateRename(cls.__name__, old, new), self._get(moved)
 
     def _discard(self, place: Place, model: Any, shared: Any, encoded: Any) -> None:
         """Handle a stored private attribute that its class no longer has. Its value is `shared`, or else `encoded`."""
@@ -180,7 +207,7 @@ class StateCorrector(Corrector):
         owner = type(model).__name__
         gained = {}
         if layout_path(attribute, name) in self._has_changed:
-            gained = self._gained_by(attribute, type(model), PRIVATE in place[:-2])
+            gained = self._gained_by(attribute, type(model), PRIVATE in place[:-2], name)
         fitting = [each for each, declared in gained.items() if _could_hold(declared, shared, encoded)]
         if not fitting:
             warn_once(f"the stored values of {owner}.{name} are discarded, because it is gone")
@@ -188,13 +215,15 @@ class StateCorrector(Corrector):
         elif not any(getattr(model, each, None) is shared for each in gained):
             self._renames.append(PrivateRename(owner, name, fitting[0]))
 
-    def _find_gained(self, attribute: str, cls: type, is_in_private: bool) -> dict[str, Any]:
-        """Return the private attributes and fields that a class has gained, with their types."""
+    def _find_gained(self, attribute: str, cls: type, is_in_private: bool, lost: str) -> dict[str, Any]:
+        """Return the private attributes and fields that a class has gained, with their types. It lacks `lost`."""
         names = [name for name in private_names(cls) if layout_path(attribute, name) not in self._has_changed]
         if not is_in_private:  # a snapshot does not list the fields of such a class
             fields = set[str]().union(*field_lists(cls)[:1])
             # Classes are stored without their names, so the writer's version is the one with the most similar fields.
-            stored = min(self._classes_of(attribute), key=lambda each: len(each ^ fields), default=set[str]())
+            classes = self._classes_of(attribute)
+            candidates = [each for each in classes if lost in each] or classes
+            stored = min(candidates, key=lambda each: len(each ^ fields), default=set[str]())
             names += sorted(fields - stored)
         return {name: private_hints(cls).get(name, Any) for name in names}
 
@@ -207,8 +236,18 @@ def _involves_private(correction: Correction) -> bool:
     return any(PRIVATE in place for place in correction[2])
 
 
-def _is_empty(value: object) -> bool:
-    return value is None or (isinstance(value, Sized) and len(value) == 0)
+def _ids_in_fields(model: Any) -> set[int]:
+    """Return the IDs of the mutable objects in a model's fields, at any depth."""
+    columns = Comparison([ValueColumn("model", [model], [model])]).mutable
+    return {each for column in columns for each in column.mutable_ids()}
+
+
+def _lost_object(model: Any, name: str, source: Place) -> ValueError:
+    return ValueError(
+        f"the private attribute {type(model).__name__}.{name} refers to an object in {source[0]}, "
+        "at a place that this version lacks; start the previous version, assign it a copy in a command, "
+        "and stop gracefully"
+    )
 
 
 def _could_hold(declared: object, shared: Any, encoded: Any) -> bool:
