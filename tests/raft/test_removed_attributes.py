@@ -202,6 +202,18 @@ def test_a_derived_private_attribute_follows_a_field_that_becomes_a_dict(caplog)
     assert "has no field 'home'" in caplog.text
 
 
+def test_a_class_can_derive_a_private_attribute_differently_after_a_rename(caplog):
+    class CopyingGame(RenamedGame):
+        def model_post_init(self, context):
+            self._host = self.hosts[0].model_copy()
+
+    first = machine_of(games=list[Game])
+    first.instance.games.append(Game(home=[account()]))
+    [game] = deployed(first, games=list[CopyingGame]).instance.games
+    assert game._host == game.hosts[0]
+    assert "has no field 'home'" in caplog.text
+
+
 def test_a_rename_does_not_reset_a_derived_private_attribute_that_a_command_has_changed():
     first = machine_of(games=list[Game])
     first.instance.games.append(game := Game(home=[account(), account()]))
@@ -316,6 +328,21 @@ def test_attributes_that_were_removed_in_turn_return_with_their_last_values(name
     assert state.players == {"ada": Player(red), "bob": Player(Team("blue"))}
 
 
+@pytest.mark.parametrize("name", ["red", "crimson"])
+def test_an_attribute_that_returns_last_shares_the_objects_that_it_had_not_changed(name):
+    first = machine_of(early=list[Team], late=list[Team], count=int)
+    first.instance.early.append(red := Team("red"))
+    first.instance.late.append(red)
+    second = deployed(first, late=list[Team], count=int)
+    second.instance.late[0].name = name
+    third = deployed(deployed(second, count=int), early=list[Team], count=int)
+    state = deployed(third, early=list[Team], late=list[Team], count=int).instance
+    assert (state.early, state.late) == ([Team("red")], [Team(name)])
+    assert (state.early[0] is state.late[0]) == (name == "red")
+    # The other attribute can also be removed again, as the last one returns.
+    assert deployed(third, late=list[Team], count=int).instance.late == [Team(name)]
+
+
 def without_accounts(cls=Account):
     """Return a machine whose removed accounts refer to the first of its teams."""
     first = machine_of(teams=list[Team], accounts=list[cls], count=int)
@@ -347,18 +374,58 @@ def test_a_private_attribute_keeps_its_object_if_the_attribute_with_it_returns_e
     assert deployed(third, **types).instance.accounts[0]._team == Team("red")
 
 
-def test_a_returning_private_attribute_only_needs_a_type_if_the_list_has_changed():
+def test_a_returning_private_attribute_only_needs_a_type_if_its_object_was_deleted():
     class Untyped(pydantic.BaseModel):
         _team: Any = None
 
     types = {"teams": list[Team], "accounts": list[Untyped], "count": int}
     second = without_accounts(Untyped)
-    state = deployed(second, **types).instance
-    assert state.accounts[0]._team is state.teams[0]
     second.instance.teams.reverse()
+    state = deployed(second, **types).instance
+    assert state.accounts[0]._team is state.teams[1]
+    second.instance.teams.clear()
     with pytest.raises(ValueError, match=r"Untyped\._team refers to a Team.*annotate it"):
         deployed(second, **types)
     assert deployed(second, **types | {"accounts": list[Account]}).instance.accounts[0]._team == Team("red")
+
+
+@pytest.mark.parametrize("removed", ["hosts", "accounts"])
+def test_a_returning_list_shares_a_model_that_has_changed_and_moved(removed):
+    types = {"hosts": list[Account], "accounts": list[Account]}
+    [remaining] = types.keys() - {removed}
+    first = machine_of(**types)
+    first.instance.hosts.append(ada := account(logins=7))
+    first.instance.accounts.append(ada)
+    second = deployed(first, **{remaining: list[Account]})
+    getattr(second.instance, remaining)[0]._logins += 1
+    third = deployed(second, **{remaining: list[Account]})
+    getattr(third.instance, remaining).insert(0, account())
+    state = deployed(third, **types).instance
+    assert getattr(state, removed)[0] is getattr(state, remaining)[1]
+    assert getattr(state, removed)[0]._logins == 8
+
+
+def test_a_returning_private_attribute_shares_an_object_that_has_changed():
+    second = without_accounts()
+    second.instance.teams[0].name = "crimson"
+    state = deployed(second, teams=list[Team], accounts=list[Account], count=int).instance
+    assert state.accounts[0]._team is state.teams[0]
+
+
+class Node(pydantic.BaseModel):
+    children: list[Node] = []
+    _parent: Node | None = None
+
+
+def test_an_index_of_a_tree_returns():
+    first = machine_of(roots=list[Node], index=dict[str, Node])
+    root = Node(children=[middle := Node(children=[leaf := Node()])])
+    middle._parent, leaf._parent = root, middle
+    first.instance.roots.append(root)
+    first.instance.index["middle"] = middle
+    state = deployed(deployed(first, roots=list[Node]), roots=list[Node], index=dict[str, Node]).instance
+    assert state.index["middle"] is state.roots[0].children[0]
+    assert state.index["middle"]._parent is state.roots[0]
 
 
 TYPES = {

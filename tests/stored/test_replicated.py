@@ -2,6 +2,7 @@
 
 `service2` has the same state, and also the origins of its private attributes.
 `service3` adds the origins of their defaults.
+`service4` was written without the attribute `vouchers`, after the issuer of a voucher had moved.
 
 Never regenerate these files. Add a folder for each new format.
 """
@@ -67,3 +68,11 @@ def test_the_origins_of_private_defaults_are_read() -> None:
     assert (used._uses, used._shops, used._last_owner) == (2, {"north"}, Owner(name="Ada"))
     assert machine.attributes.origins["vouchers:_uses="].since == 1_800_000_001
     assert not machine.attributes.needs_snapshot
+
+
+def test_the_places_of_objects_that_a_removed_attribute_shares_are_read() -> None:
+    machine = ServiceMachine(Vouchers)
+    machine.load((SAMPLES.with_name("service4") / "snapshot").read_bytes())
+    moved, deleted = machine.instance.vouchers
+    assert moved._issuer is machine.instance.issuers[1]
+    assert deleted._issuer == Owner(name="Bob")

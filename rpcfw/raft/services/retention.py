@@ -1,17 +1,18 @@
 """Keeps the corrections of removed attributes, and applies them if the attributes return.
 
 A removed attribute stays as it was, while the others change. So a correction that shares an object between them may
-only write to the attributes that were removed with it. It reads the others, even if a later deploy removes them too.
+only write to the attributes that were removed with it. The object may also move, for example if its list is sorted.
+A member therefore holds on to it, and each snapshot records where it is now.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Set
-from itertools import groupby
+from collections.abc import Container, Iterator, Set
+from itertools import filterfalse, groupby
 from typing import Any, NamedTuple
 
 from rpcfw.raft.services import values
-from rpcfw.raft.services.corrections import SHARED, Correction, Place
+from rpcfw.raft.services.corrections import MISSING, SHARED, Comparison, Correction, Place, are_equal
 from rpcfw.raft.services.private_attributes.declarations import private_names, private_type
 from rpcfw.raft.services.private_attributes.loading import StateCorrector
 from rpcfw.raft.services.relocation import PRIVATE, is_private
@@ -22,42 +23,83 @@ class _Retention(NamedTuple):
 
     Attributes:
         targets: the attributes that the correction may write to.
+        sources: the object's places in other attributes, when the snapshot was taken. None if they are not known.
+        may_be_newer: whether the targets were removed later than the sources, so that their copies may be newer.
         class_name: the class of `copy`.
-        copy: the encoded object, if a target only refers to it in a private attribute, and so has no copy of its own.
+        copy: the encoded object, if it has left the state and a private attribute in a target refers to it.
     """
 
     targets: list[str]
+    sources: list[Place] | None = None
+    may_be_newer: bool = False
     class_name: str = ""
     copy: bytes | None = None
 
 
+class Retained(NamedTuple):
+    """A correction of removed attributes, and the object in the current state that it shares, or `MISSING`."""
+
+    correction: Correction
+    shared: Any = MISSING
+
+
+def _is_retained(correction: Correction) -> bool:
+    kind, data, _ = correction
+    return kind == SHARED and data is not None
+
+
 def _retention_of(correction: Correction, kept: Container[str]) -> _Retention:
     """Return a correction's data, with only those targets that the snapshot keeps as removed attributes."""
-    kind, data, places = correction
-    if kind == SHARED and data:
-        retention = _Retention(*data)
-    else:
-        retention = _Retention(sorted(_attributes_in(places)))
+    _, data, places = correction
+    retention = _Retention(*data) if _is_retained(correction) else _Retention(_attributes_in(places))
     return retention._replace(targets=[name for name in retention.targets if name in kept])
 
 
-def _attributes_in(places: list[Place]) -> set[str]:
-    return {place[0] for place in places}
+def _attributes_in(places: list[Place]) -> list[str]:
+    return sorted({place[0] for place in places})
 
 
-def unexpired(corrections: list[Correction], present: Set[str], kept: Set[str]) -> list[Correction]:
+def still_valid(
+    corrections: list[Correction], present: Set[str], kept: Set[str], has_sources: bool
+) -> list[Correction]:
     """Omit the corrections that were only kept for attributes that the snapshot no longer keeps.
 
-    Their other places date from an earlier snapshot, and may now hold unrelated objects.
+    Their other places date from an earlier snapshot, and may now hold unrelated objects. So do all sources, unless
+    `has_sources` says that the snapshot's writer updated them.
     """
-    remaining = []
+    remaining: list[Correction] = []
     for correction in corrections:
         kind, data, places = correction
-        was_kept = kind == SHARED and data is not None
-        is_current = not was_kept and _attributes_in(places) <= present
+        is_retained = _is_retained(correction)
+        is_current = not is_retained and all(place[0] in present for place in places)
         if is_current or _retention_of(correction, kept).targets:
-            remaining.append(correction)
+            if is_retained and not has_sources:
+                data = [*_Retention(*data)._replace(sources=None)]
+            remaining.append((kind, data, places))
     return remaining
+
+
+def updated(retained: list[Retained], state: Comparison) -> list[Correction]:
+    """Return the corrections of removed attributes for a snapshot, with the current places of their objects."""
+    places_by_id = state.places_of({id(each.shared) for each in retained if each.shared is not MISSING})
+    corrections: list[Correction] = []
+    for (kind, data, places), shared in retained:
+        if shared is not MISSING:
+            retention = _Retention(*data)
+            current = places_by_id.get(id(shared), [])
+            retention = retention._replace(sources=[*current, *(retention.sources or ())])
+            if not current and any(is_private(place) and place[0] in retention.targets for place in places):
+                retention = retention._replace(class_name=type(shared).__name__, copy=_encoded(shared))
+            data = [*retention]
+        corrections.append((kind, data, places))
+    return corrections
+
+
+def _encoded(value: object) -> bytes | None:
+    try:
+        return bytes(values.encode("value", Any, value))
+    except ValueError:  # a shared object may be of any class
+        return None
 
 
 class RetainingCorrector(StateCorrector):
@@ -72,50 +114,60 @@ class RetainingCorrector(StateCorrector):
         # The latest removal comes first. Its attributes are then the current ones for those removed before.
         for targets, group in groupby(shared, lambda each: each[0].targets):
             self._outdated = targets
-            objects = []
-            for retention, places in group:
-                self._restore_outdated_references(places, retention)
-                objects.append(places)
-            self._share(objects)
+            if any(name in self._attributes for name in targets):
+                objects = (self._places_to_share(places, retention) for retention, places in group)
+                self._share([*filter(None, objects)])
         self._outdated = kept
 
-    def _restore_outdated_references(self, places: list[Place], retention: _Retention) -> None:
-        """Give the private attributes in the targets the object that they referred to."""
-        references = [place for place in places[1:] if is_private(place) and self._is_outdated(place)]
-        references = [place for place in references if self._exists(place[:-2])]
-        if not references:
-            return
-        source = self._find_source(places, retention)
+    def _equal_places(self, places: list[Place], retention: _Retention) -> list[Place]:
+        """Return an object's place, followed by those in the targets that have an equal copy of it."""
+        source = next(filter(self._exists, retention.sources or ()), None)
         if source is None:
-            source = self._restore_copy(references, retention)
-        if source is not None:
-            for place in references:
-                self._restore(place, SHARED, source)
+            return []
+        self._certain_sources.add(tuple(source))
+        shared = self._get(source)
+        existing = filter(self._exists, filter(self._is_outdated, places))
+        return [source, *(place for place in existing if are_equal(shared, self._get(place)))]
 
-    def _find_source(self, places: list[Place], retention: _Retention) -> Place | None:
-        """Return a place that still has the object."""
+    def _places_to_share(self, places: list[Place], retention: _Retention) -> list[Place]:
+        """Restore the private attributes in the targets that refer to an object. Return the places to share it in."""
+        if retention.may_be_newer:
+            return self._equal_places(places, retention)
         first, *others = places
-        stored = [first, *(place for place in others if not is_private(place))]
-        for place in filter(self._is_outdated, stored):
-            if self._exists(place):
-                return place
-        if not self._exists(first):
-            return None
-        # A path with an index, such as `orders[0]`, may now lead to a different object.
-        if self._has_index(first) and _encoded(self._get(first)) != retention.copy:
-            return None
-        return first
+        own = [*filter(self._is_outdated, places)]
+        references = [place for place in others if is_private(place) and self._is_outdated(place)]
+        copies = [first, *filterfalse(is_private, others)]
+        # An object that has left the state may have been replaced under its key. An index does not identify it.
+        replacements = (
+            place
+            for place in filterfalse(self._is_outdated, copies)
+            if self._exists(place) and not self._has_index(place)
+        )
+        candidates = [*(retention.sources or ()), *replacements, *filter(self._is_outdated, copies)]
+        source = next(filter(self._exists, candidates), None) or self._restore_copy(references, retention)
+        if source is None:
+            if retention.sources is not None:
+                self._reject_lost_references(references, places)
+            return places
+        for place in references:
+            self._restore(place, SHARED, source)
+        if retention.sources is None:
+            return places
+        self._certain_sources.add(tuple(source))
+        return [source, *own]
 
     def _restore_copy(self, references: list[Place], retention: _Retention) -> Place | None:
         """Decode the object's copy into one private attribute, and return its place. Raises `ValueError`."""
+        if retention.copy is None:
+            return None
         for place in references:
-            model = self._get(place[:-2])
+            model = self._get(place[:-2]) if self._exists(place[:-2]) else None
             name = place[-1]
-            if retention.copy is None or name not in private_names(type(model)):
+            if name not in private_names(type(model)):
                 continue
             problem = ValueError(
-                f"the private attribute {type(model).__name__}.{name} refers to a {retention.class_name} that has "
-                f"moved since {place[0]} was removed; annotate it with that class, or remove it to discard its values"
+                f"the private attribute {type(model).__name__}.{name} refers to a {retention.class_name} that was "
+                f"deleted while {place[0]} was removed; annotate it with that class, or remove it to discard its values"
             )
             try:
                 value = values.decode(name, private_type(model, name), retention.copy)
@@ -127,35 +179,36 @@ class RetainingCorrector(StateCorrector):
             return place
         return None
 
-    def retained(self, corrections: list[Correction], removed: Set[str]) -> list[Correction]:
-        """Return the corrections of the attributes that this version lacks, for its next snapshot."""
-        remaining: list[Correction] = []
-        for correction in corrections if removed else ():
-            kind, data, places = correction
-            retention = _retention_of(correction, self._outdated)
-            previous = retention.targets or sorted(_attributes_in(places))
-            retention = retention._replace(targets=[name for name in previous if name in removed])
-            if not retention.targets:
+    def retained(self, corrections: list[Correction], removed: Set[str]) -> list[Retained]:
+        """Return the corrections of the attributes that this version lacks, for its next snapshots."""
+        remaining: list[Retained] = []
+        for correction in corrections:
+            kind, _, places = correction
+            if not _is_retained(correction) and not any(place[0] in removed for place in places):
                 continue
-            if kind == SHARED:
-                # These attributes still have the object, but can change from now on.
-                holders = (place for place in places if place[0] in previous and place[0] not in removed)
-                is_referred_to = any(is_private(place) and place[0] in removed for place in places)
-                if is_referred_to and retention.copy is None:
-                    retention = self._with_copy(retention, holders)
-                data = [*retention]
-            remaining.append((kind, data, places))
+            if kind != SHARED:
+                remaining.append(Retained(correction))
+            else:
+                remaining += self._retain_shared(correction, removed)
         return remaining
 
-    def _with_copy(self, retention: _Retention, holders: Iterable[Place]) -> _Retention:
-        for place in filter(self._exists, holders):
-            value = self._get(place)
-            return retention._replace(class_name=type(value).__name__, copy=_encoded(value))
-        return retention
-
-
-def _encoded(value: object) -> bytes | None:
-    try:
-        return bytes(values.encode("value", Any, value))
-    except ValueError:  # a shared object may be of any class
-        return None
+    def _retain_shared(self, correction: Correction, removed: Set[str]) -> Iterator[Retained]:
+        places = correction[2]
+        retention = _retention_of(correction, self._outdated)
+        if not retention.targets:  # the attributes are removed now, so all places are current
+            retention = _Retention(_attributes_in(places), [])
+        targets = [name for name in retention.targets if name in removed]
+        if retention.sources is None:
+            if targets:
+                yield Retained((SHARED, [*retention._replace(targets=targets)], places))
+            return
+        holders = [*retention.sources, *(place for place in places if place[0] in retention.targets)]
+        shared = next(map(self._get, filter(self._exists, holders)), MISSING)
+        # The places in attributes that were removed later stay valid.
+        later = [place for place in retention.sources if place[0] in removed]
+        if targets:
+            yield Retained((SHARED, [*retention._replace(targets=targets, sources=later)], places), shared)
+        # A target has returned before the attributes that had its object, so it now has its own copy.
+        if later and shared is not MISSING and not any(map(self._exists, retention.sources)):
+            reverse = _Retention(_attributes_in(later), [], may_be_newer=True)
+            yield Retained((SHARED, [*reverse], later), shared)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Sized
 from itertools import filterfalse
 from typing import Any
 
@@ -59,7 +59,7 @@ def renames_to_private(
 
 
 class StateCorrector(Corrector):
-    """Applies the result of `state_corrections`, possibly to the models of another version.
+    """Applies the corrections from `compare_state`, possibly to the models of another version.
 
     Args:
         has_changed: for each path of the writer's `private_layouts`, whether this version has another type for it.
@@ -132,11 +132,14 @@ class StateCorrector(Corrector):
         copy_ids = {
             id(value) for place in filterfalse(is_private, places) for value in self._values_at(place)
         }
+        attributes = {place[0] for place in [places[0], *filterfalse(is_private, places)]}
         for place in lost:
             name = place[-1]
             for model in self._values_at(place[:-2]):
-                value_id = id(getattr(model, name, None))
-                if name not in private_names(type(model)) or value_id in (copy_ids or _ids_in_fields(model)):
+                if name not in private_names(type(model)):
+                    continue
+                # A class cannot derive a value from another attribute of the service.
+                if place[0] in attributes and _is_derived(model, name, copy_ids):
                     continue
                 if self._exists(place[:-2]):
                     raise _lost_object(model, name, places[0])
@@ -234,6 +237,18 @@ def _corrects_field(correction: Correction) -> bool:
 
 def _involves_private(correction: Correction) -> bool:
     return any(PRIVATE in place for place in correction[2])
+
+
+def _is_derived(model: Any, name: str, copy_ids: set[int]) -> bool:
+    """Return whether a class has derived a private attribute again, whose object was decoded as one of `copy_ids`."""
+    value = getattr(model, name, None)
+    if id(value) in copy_ids:
+        return True
+    if id(value) in _ids_in_fields(model):
+        # If the object still exists, a command has chosen it in place of the derived one.
+        return not copy_ids
+    is_empty = value is None or (isinstance(value, Sized) and len(value) == 0)
+    return not is_empty and value != type(model).__private_attributes__[name].default
 
 
 def _ids_in_fields(model: Any) -> set[int]:

@@ -11,7 +11,7 @@ from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree.classes import per_class
 from rpcfw.raft.services import values
-from rpcfw.raft.services.corrections import DATA_TYPES, MISSING, Comparison, Correction, Place, ValueColumn
+from rpcfw.raft.services.corrections import DATA_TYPES, MISSING, Comparison, Place, ValueColumn
 from rpcfw.raft.services.private_attributes.declarations import DECLARED, private_names, private_type
 from rpcfw.raft.services.relocation import PRIVATE
 
@@ -34,12 +34,12 @@ class _Way(NamedTuple):
     data: Any = None
 
 
-def state_corrections(live: dict[str, Any], restored: dict[str, Any]) -> tuple[list[Correction], list[str]]:
-    """Return the result of `corrections_for`, with further corrections for private attributes."""
+def compare_state(live: dict[str, Any], restored: dict[str, Any]) -> Comparison:
+    """Compare the attributes of a service with their restored copies, including all private attributes."""
     state = Comparison(ValueColumn(name, [live[name]], [restored[name]]) for name in restored)
     if any(private_names(cls) for column in state.mutable for cls in column.classes):
         _PrivateAttributes(state).compare()
-    return state.all_corrections(), state.losses
+    return state
 
 
 class _PrivateColumn(ValueColumn):
