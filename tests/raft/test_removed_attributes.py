@@ -412,6 +412,58 @@ def test_a_returning_private_attribute_shares_an_object_that_has_changed():
     assert state.accounts[0]._team is state.teams[0]
 
 
+def test_a_member_keeps_the_corrections_of_its_newer_value_when_it_loads_another_snapshot():
+    types = {"teams": list[Team], "queue": list[Team], "accounts": list[Account]}
+    first = machine_of(**types)
+    state = first.instance
+    state.teams += [Team("red"), Team("blue")]
+    members = []
+    for applied, team in enumerate(state.teams, 1):
+        state.queue[:], state.accounts[:] = [team], [account(team=team)]
+        first.applied = applied
+        members.append(deployed(first, teams=list[Team]))
+    earlier, later = members
+    later.load(earlier.save())
+    state = deployed(later, **types).instance
+    assert state.queue[0] is state.teams[1]
+    assert state.accounts[0]._team == Team("blue")
+
+
+def test_a_place_in_an_attribute_that_was_removed_later_does_not_lead_into_a_changed_object():
+    types = {"players": list[Player], "by_name": dict[str, Player], "teams": list[Team]}
+    first = machine_of(**types)
+    first.instance.players.append(ada := Player(Team("red")))
+    first.instance.by_name["ada"] = ada
+    first.instance.teams.append(ada.team)
+    third = deployed(deployed(first, players=list[Player], by_name=dict[str, Player]), players=list[Player])
+    third.instance.players[0].team = Team("blue")
+    assert deployed(third, **types).instance.teams == [Team("red")]
+
+
+def test_a_returning_attribute_does_not_get_the_successor_of_a_deleted_object():
+    teams = dict[str, Team]
+    first = machine_of(latest=teams, by_name=teams)
+    first.instance.latest["ada"] = first.instance.by_name["red"] = Team("red")
+    second = deployed(first, latest=teams)
+    second.instance.latest["ada"] = Team("blue")
+    assert deployed(second, latest=teams, by_name=teams).instance.by_name == {"red": Team("red")}
+
+
+def test_attributes_that_return_together_do_not_change_a_current_private_attribute():
+    types = {"teams": list[Team], "players": list[Player], "accounts": list[Account], "hosts": list[Account]}
+    first = machine_of(**types)
+    first.instance.teams.append(red := Team("red"))
+    first.instance.accounts.append(ada := account(team=red))
+    first.instance.hosts.append(ada)
+    first.instance.players.append(Player(red))
+    first.instance.accounts.append(bob := account(team=red))
+    first.instance.hosts.append(bob)
+    second = deployed(first, accounts=list[Account], teams=list[Team])
+    for item in second.instance.accounts:
+        item._team = None
+    assert [item._team for item in deployed(second, **types).instance.accounts] == [None, None]
+
+
 class Node(pydantic.BaseModel):
     children: list[Node] = []
     _parent: Node | None = None

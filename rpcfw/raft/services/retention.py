@@ -88,11 +88,47 @@ def updated(retained: list[Retained], state: Comparison) -> list[Correction]:
             retention = _Retention(*data)
             current = places_by_id.get(id(shared), [])
             retention = retention._replace(sources=[*current, *(retention.sources or ())])
-            if not current and any(is_private(place) and place[0] in retention.targets for place in places):
-                retention = retention._replace(class_name=type(shared).__name__, copy=_encoded(shared))
+            if not current:
+                retention = _with_copy(retention, places, shared)
             data = [*retention]
         corrections.append((kind, data, places))
     return corrections
+
+
+def merged(loaded: list[Retained], previous: list[Retained], own: Set[str]) -> list[Retained]:
+    """Combine a snapshot's corrections with the previous ones of the attributes that keep their `own` values."""
+    if not own:
+        return loaded
+    remaining: list[Retained] = []
+    for (kind, data, places), shared in previous:
+        if kind != SHARED:
+            if places[0][0] in own:
+                remaining.append(Retained((kind, data, places)))
+        elif (retention := _retention_of((kind, data, places), own)).targets:
+            # The object belongs to the replaced state, so it cannot be followed any further.
+            if shared is not MISSING:
+                retention = _with_copy(retention, places, shared)
+            remaining.append(Retained((kind, [*retention._replace(sources=None)], places)))
+    for (kind, data, places), shared in loaded:
+        if kind != SHARED:
+            if places[0][0] not in own:
+                remaining.append(Retained((kind, data, places)))
+        elif (retention := _without(_Retention(*data), own)).targets:
+            remaining.append(Retained((kind, [*retention], places), shared))
+    return remaining
+
+
+def _without(retention: _Retention, names: Set[str]) -> _Retention:
+    targets = [name for name in retention.targets if name not in names]
+    sources = retention.sources and [place for place in retention.sources if place[0] not in names]
+    return retention._replace(targets=targets, sources=sources)
+
+
+def _with_copy(retention: _Retention, places: list[Place], shared: object) -> _Retention:
+    """Add a copy of the object if a target has none, because it only refers to it in a private attribute."""
+    if any(is_private(place) and place[0] in retention.targets for place in places):
+        return retention._replace(class_name=type(shared).__name__, copy=_encoded(shared))
+    return retention
 
 
 def _encoded(value: object) -> bytes | None:
@@ -110,6 +146,8 @@ class RetainingCorrector(StateCorrector):
         super()._apply_stored([each for each in corrections if self._is_current(each[2])])
         self.apply(each for each in outdated if each[0] != SHARED)
         kept = self._outdated
+        # The places in removed attributes that have received a newer object.
+        self._replaced: set[tuple[Any, ...]] = set()
         shared = [(_retention_of(each, kept), each[2]) for each in outdated if each[0] == SHARED]
         # The latest removal comes first. Its attributes are then the current ones for those removed before.
         for targets, group in groupby(shared, lambda each: each[0].targets):
@@ -136,14 +174,14 @@ class RetainingCorrector(StateCorrector):
         first, *others = places
         own = [*filter(self._is_outdated, places)]
         references = [place for place in others if is_private(place) and self._is_outdated(place)]
+        # This also omits the models that have already been replaced with current ones.
+        references = [place for place in references if self._exists(place[:-1])]
         copies = [first, *filterfalse(is_private, others)]
-        # An object that has left the state may have been replaced under its key. An index does not identify it.
-        replacements = (
-            place
-            for place in filterfalse(self._is_outdated, copies)
-            if self._exists(place) and not self._has_index(place)
-        )
-        candidates = [*(retention.sources or ()), *replacements, *filter(self._is_outdated, copies)]
+        sources = retention.sources
+        if sources is None:  # assume that the object has stayed, unless it was in a list
+            elsewhere = filter(self._exists, filterfalse(self._is_outdated, copies))
+            sources = [*filterfalse(self._has_index, elsewhere)]
+        candidates = [*filter(self._is_as_stored, sources), *filter(self._is_outdated, copies)]
         source = next(filter(self._exists, candidates), None) or self._restore_copy(references, retention)
         if source is None:
             if retention.sources is not None:
@@ -156,18 +194,28 @@ class RetainingCorrector(StateCorrector):
         self._certain_sources.add(tuple(source))
         return [source, *own]
 
+    def _put_everywhere(self, places: list[Place], source: Place, shared: Any) -> None:
+        super()._put_everywhere(places, source, shared)
+        if not self._is_current(places) and not self._is_outdated(source):
+            self._replaced.update(map(tuple, filter(self._is_outdated, places)))
+
+    def _is_as_stored(self, place: Place) -> bool:
+        """Return False if a place in a removed attribute now leads into a newer object, which may have changed."""
+        return self._replaced.isdisjoint(tuple(place[:end]) for end in range(1, len(place)))
+
     def _restore_copy(self, references: list[Place], retention: _Retention) -> Place | None:
         """Decode the object's copy into one private attribute, and return its place. Raises `ValueError`."""
         if retention.copy is None:
             return None
         for place in references:
-            model = self._get(place[:-2]) if self._exists(place[:-2]) else None
+            model = self._get(place[:-2])
             name = place[-1]
             if name not in private_names(type(model)):
                 continue
             problem = ValueError(
                 f"the private attribute {type(model).__name__}.{name} refers to a {retention.class_name} that was "
-                f"deleted while {place[0]} was removed; annotate it with that class, or remove it to discard its values"
+                f"deleted or replaced while {place[0]} was removed; "
+                "annotate it with that class, or remove it to discard its values"
             )
             try:
                 value = values.decode(name, private_type(model, name), retention.copy)
