@@ -464,6 +464,21 @@ def test_attributes_that_return_together_do_not_change_a_current_private_attribu
     assert [item._team for item in deployed(second, **types).instance.accounts] == [None, None]
 
 
+@pytest.mark.parametrize("names", [*itertools.permutations(["accounts", "archive"])])
+def test_a_returning_model_keeps_its_private_attributes_if_it_was_deleted_elsewhere(names):
+    types = dict.fromkeys(names, list[Account]) | {"teams": list[Team]}
+    first = machine_of(**types)
+    first.instance.teams.append(red := Team("red"))
+    first.instance.accounts.append(ada := account(logins=3, team=red, friends=[account(logins=4)]))
+    first.instance.archive.append(ada)
+    second = deployed(first, accounts=list[Account], teams=list[Team])
+    second.instance.accounts.clear()
+    state = deployed(second, **types).instance
+    [restored] = state.archive
+    assert (restored._logins, restored._friends[0]._logins) == (3, 4)
+    assert restored._team is state.teams[0]
+
+
 class Node(pydantic.BaseModel):
     children: list[Node] = []
     _parent: Node | None = None
@@ -561,3 +576,32 @@ def test_generated_states_keep_their_other_attributes(seed):
     for declared in remaining, names:
         third = deployed(second, **{name: TYPES[name] for name in declared})
         assert graph_of(third.instance, remaining) == graph_of(second.instance, remaining)
+
+
+def values_of(state, name):
+    """Describe the values in an attribute, regardless of which are the same object."""
+
+    def describe(item):
+        if type(item) is Account:
+            return item._logins, item._team, [*map(describe, item._friends)]
+        return item
+
+    return [*map(describe, items_of(state, name))]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", range(70))
+def test_generated_attributes_keep_their_values_through_removals_and_returns(seed):
+    choose = random.Random(seed)
+    names = choose.sample([*TYPES], len(TYPES))
+    machine = machine_of(**{name: TYPES[name] for name in names})
+    for _ in range(14):
+        change(machine.instance, names, choose)
+    # This attribute is never removed, so no private attribute loses its team.
+    machine.instance.team_list += [item._team for item in accounts_of(machine.instance, names)]
+    expected = {name: values_of(machine.instance, name) for name in names}
+    for share in 0.5, 0.5, 0.5, 1:
+        declared = [name for name in names if name == "team_list" or choose.random() < share]
+        machine = deployed(machine, **{name: TYPES[name] for name in declared})
+        for name in declared:
+            assert values_of(machine.instance, name) == expected[name]

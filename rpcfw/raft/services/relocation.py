@@ -6,7 +6,9 @@ or the field with that place, they must be restored at one of the model's other 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import functools
+from collections.abc import Callable, Iterable
+from itertools import filterfalse
 
 from rpcfw.raft.services.corrections import SHARED, Correction, Place
 
@@ -17,6 +19,37 @@ PRIVATE = "__pydantic_private__"
 def is_private(place: Place) -> bool:
     """Return whether a place is a private attribute, as opposed to a field or a value inside one."""
     return place[-2:-1] == [PRIVATE]
+
+
+def involves_private(correction: Correction) -> bool:
+    """Return whether a correction has a place in a private attribute, at any depth."""
+    return any(PRIVATE in place for place in correction[2])
+
+
+def corrects_field(correction: Correction) -> bool:
+    """Return whether a correction changes a value that decoding has already put in its place."""
+    return correction[0] != SHARED and not involves_private(correction)
+
+
+def self_contained(corrections: list[Correction], names: Iterable[str]) -> list[Correction]:
+    """Repeat the private attributes of shared models in each of some attributes, so that it can be restored alone."""
+    if not any(map(involves_private, corrections)):
+        return corrections
+    result = [*filter(corrects_field, corrections)]
+    others = [*filterfalse(corrects_field, corrections)]
+    # The places of each shared object, as the keys of a dict, which keeps their order.
+    objects = [dict.fromkeys(map(tuple, places)) for kind, _, places in others if kind == SHARED]
+    for name in names:
+        moved = relocated(others, functools.partial(_is_in, name))
+        result += [each for each in moved if each[0] != SHARED and _is_in(name, each[2][0])]
+        moved_objects = [places for kind, _, places in moved if kind == SHARED]
+        for known, places in zip(objects, moved_objects, strict=True):
+            known.update(dict.fromkeys(tuple(place) for place in places if _is_in(name, place)))
+    return result + [(SHARED, None, [*map(list, places)]) for places in objects]
+
+
+def _is_in(attribute: str, place: Place) -> bool:
+    return bool(place[0] == attribute)
 
 
 def relocated(corrections: list[Correction], exists: Callable[[Place], bool]) -> list[Correction]:

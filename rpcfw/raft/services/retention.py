@@ -8,14 +8,14 @@ A member therefore holds on to it, and each snapshot records where it is now.
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Set
-from itertools import filterfalse, groupby
+from itertools import chain, filterfalse, groupby
 from typing import Any, NamedTuple
 
 from rpcfw.raft.services import values
 from rpcfw.raft.services.corrections import MISSING, SHARED, Comparison, Correction, Place, are_equal
 from rpcfw.raft.services.private_attributes.declarations import private_names, private_type
 from rpcfw.raft.services.private_attributes.loading import StateCorrector
-from rpcfw.raft.services.relocation import PRIVATE, is_private
+from rpcfw.raft.services.relocation import PRIVATE, is_private, self_contained
 
 
 class _Retention(NamedTuple):
@@ -148,6 +148,8 @@ class RetainingCorrector(StateCorrector):
         kept = self._outdated
         # The places in removed attributes that have received a newer object.
         self._replaced: set[tuple[Any, ...]] = set()
+        # The private attributes that have their own copy of an object, rather than only a reference to it.
+        self._stored = {tuple(places[0]) for kind, _, places in outdated if kind != SHARED}
         shared = [(_retention_of(each, kept), each[2]) for each in outdated if each[0] == SHARED]
         # The latest removal comes first. Its attributes are then the current ones for those removed before.
         for targets, group in groupby(shared, lambda each: each[0].targets):
@@ -176,7 +178,10 @@ class RetainingCorrector(StateCorrector):
         references = [place for place in others if is_private(place) and self._is_outdated(place)]
         # This also omits the models that have already been replaced with current ones.
         references = [place for place in references if self._exists(place[:-1])]
-        copies = [first, *filterfalse(is_private, others)]
+        copies = [
+            first,
+            *(place for place in others if not is_private(place) or tuple(place) in self._stored),
+        ]
         sources = retention.sources
         if sources is None:  # assume that the object has stayed, unless it was in a list
             elsewhere = filter(self._exists, filterfalse(self._is_outdated, copies))
@@ -229,8 +234,11 @@ class RetainingCorrector(StateCorrector):
 
     def retained(self, corrections: list[Correction], removed: Set[str]) -> list[Retained]:
         """Return the corrections of the attributes that this version lacks, for its next snapshots."""
+        current = [each for each in corrections if self._is_current(each[2])]
+        outdated = [each for each in corrections if not self._is_current(each[2])]
+        just_removed = sorted(name for name in removed if name not in self._outdated)
         remaining: list[Retained] = []
-        for correction in corrections:
+        for correction in chain(self_contained(current, just_removed) if just_removed else (), outdated):
             kind, _, places = correction
             if not _is_retained(correction) and not any(place[0] in removed for place in places):
                 continue

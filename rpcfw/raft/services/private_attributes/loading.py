@@ -32,7 +32,7 @@ from rpcfw.raft.services.private_attributes.declarations import (
     private_names,
     private_type,
 )
-from rpcfw.raft.services.relocation import PRIVATE, is_private, relocated
+from rpcfw.raft.services.relocation import PRIVATE, corrects_field, involves_private, is_private, relocated
 
 
 class PrivateRename(Rename):
@@ -90,9 +90,9 @@ class StateCorrector(Corrector):
 
     def _apply_stored(self, corrections: list[Correction]) -> None:
         # These come first, because a place below a dict key only exists once that key has been corrected.
-        self.apply(filter(_corrects_field, corrections))
-        remaining = [*filterfalse(_corrects_field, corrections)]
-        if any(self._has_changed.values()) and any(map(_involves_private, remaining)):
+        self.apply(filter(corrects_field, corrections))
+        remaining = [*filterfalse(corrects_field, corrections)]
+        if any(self._has_changed.values()) and any(map(involves_private, remaining)):
             self._detect_renames_of_shared(remaining)
             remaining = relocated(remaining, self._exists)
         self.apply(remaining)
@@ -229,14 +229,6 @@ class StateCorrector(Corrector):
             stored = min(candidates, key=lambda each: len(each ^ fields), default=set[str]())
             names += sorted(fields - stored)
         return {name: private_hints(cls).get(name, Any) for name in names}
-
-
-def _corrects_field(correction: Correction) -> bool:
-    return correction[0] != SHARED and not _involves_private(correction)
-
-
-def _involves_private(correction: Correction) -> bool:
-    return any(PRIVATE in place for place in correction[2])
 
 
 def _is_derived(model: Any, name: str, copy_ids: set[int]) -> bool:
