@@ -479,6 +479,77 @@ def test_a_returning_model_keeps_its_private_attributes_if_it_was_deleted_elsewh
     assert restored._team is state.teams[0]
 
 
+def test_a_member_that_keeps_its_newer_value_keeps_the_sharing_inside_it():
+    types = {"hosts": list[Account], "accounts": list[Account]}
+    first = machine_of(**types)
+    earlier = deployed(first, hosts=list[Account])
+    first.instance.accounts += [account(logins=3)] * 2
+    first.applied = 1
+    later = deployed(first, hosts=list[Account])
+    sizes = set()
+    for _ in range(3):
+        later.load(earlier.save())
+        sizes.add(len(later.save()))
+    one, other = deployed(later, **types).instance.accounts
+    assert one is other
+    assert one._logins == 3
+    assert len(sizes) == 1
+
+
+def test_removing_an_attribute_with_a_long_chain_of_private_lists_takes_linear_space():
+    first = machine_of(accounts=list[Account], pinned=list[Account])
+    for _ in range(400):
+        first.instance.accounts.append(account(friends=first.instance.accounts[-1:]))
+    first.instance.pinned.append(first.instance.accounts[-1])
+    second = deployed(first, accounts=list[Account])
+    assert len(second.save()) < 2 * len(first.save())
+    state = deployed(second, accounts=list[Account], pinned=list[Account]).instance
+    assert state.pinned[0]._friends[0] is state.accounts[-2]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_lost_reference_only_prevents_a_return_if_the_old_copy_of_its_model_is_needed(is_deleted):
+    types = {"accounts": list[Account], "index": list[Account]}
+    first = machine_of(**types, teams=list[Team])
+    first.instance.teams.append(red := Team("red"))
+    first.instance.accounts.append(ada := account(team=red))
+    first.instance.index.append(ada)
+    second = deployed(first, accounts=list[Account], teams=list[Team])
+    second.instance.accounts[0]._team = Team("red")
+    third = deployed(second, accounts=list[Account])
+    if is_deleted:
+        third.instance.accounts.clear()
+        with pytest.raises(ValueError, match=r"refers to an object in teams.*declare teams as it was"):
+            deployed(third, **types)
+        assert deployed(third, **types, teams=list[Team]).instance.index[0]._team == Team("red")
+    else:
+        state = deployed(third, **types).instance
+        assert state.index[0] is state.accounts[0]
+
+
+def test_an_old_private_value_that_does_not_fit_is_ignored_if_its_model_is_replaced():
+    located = dataclasses.make_dataclass("Team", [("name", str), ("city", str)])
+
+    class Migrated(pydantic.BaseModel):
+        _team: located | None = None
+
+    first = machine_of(accounts=list[Account], index=list[Account])
+    first.instance.accounts.append(ada := account(team=Team("red")))
+    first.instance.index.append(ada)
+    second = deployed(first, accounts=list[Account])
+    second.instance.accounts[0]._team = None
+    third = deployed(second, accounts=list[Migrated])
+    state = deployed(third, accounts=list[Migrated], index=list[Migrated]).instance
+    assert state.index[0] is state.accounts[0]
+
+
+def test_a_snapshot_lists_shared_models_before_their_private_values():
+    machine = machine_of(accounts=list[Account])
+    machine.instance.accounts += [account(logins=3)] * 2
+    corrections = machine.attributes.encoder()()[":attributes"].corrections
+    assert [kind for kind, _, _ in corrections if kind != "shared"] == [corrections[-1][0]] == ["data"]
+
+
 class Node(pydantic.BaseModel):
     children: list[Node] = []
     _parent: Node | None = None

@@ -7,6 +7,7 @@ or the field with that place, they must be restored at one of the model's other 
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Iterable
 from itertools import filterfalse
 
@@ -14,6 +15,10 @@ from rpcfw.raft.services.corrections import SHARED, Correction, Place
 
 PRIVATE = "__pydantic_private__"
 """The step from a pydantic model to the dict of its private attributes."""
+_REPEATED_STEPS = 48
+"""The length of the longest place at which `self_contained` repeats a model.
+
+Each place holds a whole path, so a long chain of models in private attributes would take quadratic space."""
 
 
 def is_private(place: Place) -> bool:
@@ -40,7 +45,7 @@ def self_contained(corrections: list[Correction], names: Iterable[str]) -> list[
     # The places of each shared object, as the keys of a dict, which keeps their order.
     objects = [dict.fromkeys(map(tuple, places)) for kind, _, places in others if kind == SHARED]
     for name in names:
-        moved = relocated(others, functools.partial(_is_in, name))
+        moved = relocated(others, functools.partial(_is_in, name), _REPEATED_STEPS)
         result += [each for each in moved if each[0] != SHARED and _is_in(name, each[2][0])]
         moved_objects = [places for kind, _, places in moved if kind == SHARED]
         for known, places in zip(objects, moved_objects, strict=True):
@@ -52,14 +57,19 @@ def _is_in(attribute: str, place: Place) -> bool:
     return bool(place[0] == attribute)
 
 
-def relocated(corrections: list[Correction], exists: Callable[[Place], bool]) -> list[Correction]:
+def relocated(
+    corrections: list[Correction], exists: Callable[[Place], bool], max_steps: float = math.inf
+) -> list[Correction]:
     """Return corrections that avoid missing places where possible, in the order in which to apply them.
+
+    Those that share objects come last, in their original order.
 
     Args:
         corrections: those that restore private attributes or share objects.
         exists: returns whether the decoded attributes have a place.
+        max_steps: the length of the longest place that an object may move to.
     """
-    homes = _Homes(corrections, exists)
+    homes = _Homes(corrections, exists, max_steps)
     changes: list[Correction] = []
     shared: list[Correction] = []
     for kind, data, places in corrections:
@@ -75,8 +85,11 @@ def relocated(corrections: list[Correction], exists: Callable[[Place], bool]) ->
 class _Homes:
     """Finds the home of each shared object, which is an existing place that has a stored copy of it."""
 
-    def __init__(self, corrections: list[Correction], exists: Callable[[Place], bool]) -> None:
+    def __init__(
+        self, corrections: list[Correction], exists: Callable[[Place], bool], max_steps: float
+    ) -> None:
         self._exists = exists
+        self._max_steps = max_steps
         self._stored = {tuple(places[0]) for kind, _, places in corrections if kind != SHARED}
         self._home_by_place: dict[tuple[object, ...], Place] = {}
         pending = [places for kind, _, places in corrections if kind == SHARED]
@@ -91,7 +104,7 @@ class _Homes:
         # After the first place, a private attribute without a correction of its own only refers to the object.
         copies = [place for place in places[1:] if not is_private(place) or tuple(place) in self._stored]
         for place in map(self.moved, [places[0], *copies]):
-            if self._is_available(place):
+            if len(place) <= self._max_steps and self._is_available(place):
                 self._home_by_place.update(dict.fromkeys(map(tuple, places), place))
                 return True
         return False

@@ -7,7 +7,8 @@ A member therefore holds on to it, and each snapshot records where it is now.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Set
+import contextlib
+from collections.abc import Callable, Container, Generator, Iterator, Set
 from itertools import chain, filterfalse, groupby
 from typing import Any, NamedTuple
 
@@ -23,7 +24,8 @@ class _Retention(NamedTuple):
 
     Attributes:
         targets: the attributes that the correction may write to.
-        sources: the object's places in other attributes, when the snapshot was taken. None if they are not known.
+        sources: the object's places in other attributes, when the snapshot was taken. Empty if it has left the
+            state. None if they are not known, because the object could not be followed.
         may_be_newer: whether the targets were removed later than the sources, so that their copies may be newer.
         class_name: the class of `copy`.
         copy: the encoded object, if it has left the state and a private attribute in a target refers to it.
@@ -95,27 +97,43 @@ def updated(retained: list[Retained], state: Comparison) -> list[Correction]:
     return corrections
 
 
-def merged(loaded: list[Retained], previous: list[Retained], own: Set[str]) -> list[Retained]:
-    """Combine a snapshot's corrections with the previous ones of the attributes that keep their `own` values."""
-    if not own:
+def merged(loaded: list[Retained], previous: list[Retained], unchanged: Set[str]) -> list[Retained]:
+    """Combine the corrections of a loaded snapshot with a member's previous ones.
+
+    The member keeps its own, newer values of the `unchanged` attributes, which only its own corrections describe.
+    These come first, as those of a later removal do.
+    """
+    if not unchanged:
         return loaded
-    remaining: list[Retained] = []
-    for (kind, data, places), shared in previous:
+    certain: list[Retained] = []
+    assumed: list[Retained] = []
+    for each in previous:
+        kind, _, places = each.correction
+        retention = _retention_of(each.correction, unchanged)
+        if not retention.targets:
+            continue
         if kind != SHARED:
-            if places[0][0] in own:
-                remaining.append(Retained((kind, data, places)))
-        elif (retention := _retention_of((kind, data, places), own)).targets:
-            # The object belongs to the replaced state, so it cannot be followed any further.
-            if shared is not MISSING:
-                retention = _with_copy(retention, places, shared)
-            remaining.append(Retained((kind, [*retention._replace(sources=None)], places)))
-    for (kind, data, places), shared in loaded:
+            certain.append(each)
+        elif each.shared is MISSING and retention.sources == []:
+            certain.append(Retained((SHARED, [*retention], places)))
+        else:
+            # The object belongs to the replaced state and cannot be followed any further. Its copies in the targets
+            # are still one object.
+            copies = [place for place in places if place[0] in retention.targets and not is_private(place)]
+            if retention.sources is not None and len(copies) > 1:
+                certain.append(Retained((SHARED, [*_Retention(retention.targets, [])], copies)))
+            if each.shared is not MISSING:
+                retention = _with_copy(retention, places, each.shared)
+            assumed.append(Retained((SHARED, [*retention._replace(sources=None)], places)))
+    others: list[Retained] = []
+    for each in loaded:
+        kind, data, places = each.correction
         if kind != SHARED:
-            if places[0][0] not in own:
-                remaining.append(Retained((kind, data, places)))
-        elif (retention := _without(_Retention(*data), own)).targets:
-            remaining.append(Retained((kind, [*retention], places), shared))
-    return remaining
+            if places[0][0] not in unchanged:
+                others.append(each)
+        elif (retention := _without(_Retention(*data), unchanged)).targets:
+            others.append(Retained((SHARED, [*retention], places), each.shared))
+    return certain + assumed + others
 
 
 def _without(retention: _Retention, names: Set[str]) -> _Retention:
@@ -141,21 +159,54 @@ def _encoded(value: object) -> bytes | None:
 class RetainingCorrector(StateCorrector):
     """Also applies the corrections of attributes that the snapshot's writer had removed."""
 
-    def _apply_stored(self, corrections: list[Correction]) -> None:
-        outdated = [each for each in corrections if not self._is_current(each[2])]
-        super()._apply_stored([each for each in corrections if self._is_current(each[2])])
-        self.apply(each for each in outdated if each[0] != SHARED)
-        kept = self._outdated
+    def __init__(
+        self,
+        attributes: dict[str, Any],
+        outdated: Container[str],
+        has_changed: dict[str, bool],
+        classes_of: Callable[[str], list[set[str]]],
+    ) -> None:
+        super().__init__(attributes, outdated, has_changed, classes_of)
         # The places in removed attributes that have received a newer object.
         self._replaced: set[tuple[Any, ...]] = set()
         # The private attributes that have their own copy of an object, rather than only a reference to it.
-        self._stored = {tuple(places[0]) for kind, _, places in outdated if kind != SHARED}
-        shared = [(_retention_of(each, kept), each[2]) for each in outdated if each[0] == SHARED]
-        # The latest removal comes first. Its attributes are then the current ones for those removed before.
+        self._stored: set[tuple[Any, ...]] = set()
+        # The errors in restoring some places, which do not matter if newer objects replace their models.
+        self._failures: list[tuple[list[Place], ValueError]] = []
+
+    def _split(self, corrections: list[Correction]) -> tuple[list[Correction], list[Correction]]:
+        """Return the corrections of current attributes, and those that were kept for removed ones."""
+        current = [each for each in corrections if self._is_current(each[2])]
+        return current, [each for each in corrections if not self._is_current(each[2])]
+
+    def _apply_stored(self, corrections: list[Correction]) -> None:
+        current, outdated = self._split(corrections)
+        super()._apply_stored(current)
+        for kind, data, places in outdated:
+            if kind != SHARED:
+                self._stored.add(tuple(places[0]))
+                with self._deferring_failure(places):
+                    self._correct(places[0], kind, data)
+        self._share_outdated([each for each in outdated if each[0] == SHARED])
+        for places, error in self._failures:
+            if any(map(self._is_as_stored, places)):
+                raise error
+
+    @contextlib.contextmanager
+    def _deferring_failure(self, places: list[Place]) -> Generator[None]:
+        try:
+            yield
+        except ValueError as error:
+            self._failures.append((places, error))
+
+    def _share_outdated(self, corrections: list[Correction]) -> None:
+        kept = self._outdated
+        shared = [(_retention_of(each, kept), each[2]) for each in corrections]
+        # The latest removal comes first. Its attributes then count as current for those that were removed before.
         for targets, group in groupby(shared, lambda each: each[0].targets):
             self._outdated = targets
             if any(name in self._attributes for name in targets):
-                objects = (self._places_to_share(places, retention) for retention, places in group)
+                objects = (self._prepare_sharing(places, retention) for retention, places in group)
                 self._share([*filter(None, objects)])
         self._outdated = kept
 
@@ -169,15 +220,32 @@ class RetainingCorrector(StateCorrector):
         existing = filter(self._exists, filter(self._is_outdated, places))
         return [source, *(place for place in existing if are_equal(shared, self._get(place)))]
 
-    def _places_to_share(self, places: list[Place], retention: _Retention) -> list[Place]:
+    def _prepare_sharing(self, places: list[Place], retention: _Retention) -> list[Place]:
         """Restore the private attributes in the targets that refer to an object. Return the places to share it in."""
         if retention.may_be_newer:
             return self._equal_places(places, retention)
-        first, *others = places
-        own = [*filter(self._is_outdated, places)]
-        references = [place for place in others if is_private(place) and self._is_outdated(place)]
+        is_followed = retention.sources is not None
+        references = [place for place in places[1:] if is_private(place) and self._is_outdated(place)]
         # This also omits the models that have already been replaced with current ones.
         references = [place for place in references if self._exists(place[:-1])]
+        source = self._find_source(places, retention)
+        if source is None:
+            with self._deferring_failure(references):
+                source = self._restore_copy(references, retention)
+                if source is None and is_followed:
+                    self._reject_lost_references(references, places)
+        if source is None:
+            return [] if is_followed else places
+        for place in references:
+            self._restore(place, SHARED, source)
+        if not is_followed:
+            return places
+        self._certain_sources.add(tuple(source))
+        return [source, *filter(self._is_outdated, places)]
+
+    def _find_source(self, places: list[Place], retention: _Retention) -> Place | None:
+        """Return a place that has the object now, or else one that has its old copy."""
+        first, *others = places
         copies = [
             first,
             *(place for place in others if not is_private(place) or tuple(place) in self._stored),
@@ -186,18 +254,8 @@ class RetainingCorrector(StateCorrector):
         if sources is None:  # assume that the object has stayed, unless it was in a list
             elsewhere = filter(self._exists, filterfalse(self._is_outdated, copies))
             sources = [*filterfalse(self._has_index, elsewhere)]
-        candidates = [*filter(self._is_as_stored, sources), *filter(self._is_outdated, copies)]
-        source = next(filter(self._exists, candidates), None) or self._restore_copy(references, retention)
-        if source is None:
-            if retention.sources is not None:
-                self._reject_lost_references(references, places)
-            return places
-        for place in references:
-            self._restore(place, SHARED, source)
-        if retention.sources is None:
-            return places
-        self._certain_sources.add(tuple(source))
-        return [source, *own]
+        candidates = chain(filter(self._is_as_stored, sources), filter(self._is_outdated, copies))
+        return next(filter(self._exists, candidates), None)
 
     def _put_everywhere(self, places: list[Place], source: Place, shared: Any) -> None:
         super()._put_everywhere(places, source, shared)
@@ -234,8 +292,7 @@ class RetainingCorrector(StateCorrector):
 
     def retained(self, corrections: list[Correction], removed: Set[str]) -> list[Retained]:
         """Return the corrections of the attributes that this version lacks, for its next snapshots."""
-        current = [each for each in corrections if self._is_current(each[2])]
-        outdated = [each for each in corrections if not self._is_current(each[2])]
+        current, outdated = self._split(corrections)
         just_removed = sorted(name for name in removed if name not in self._outdated)
         remaining: list[Retained] = []
         for correction in chain(self_contained(current, just_removed) if just_removed else (), outdated):

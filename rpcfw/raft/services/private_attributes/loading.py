@@ -91,7 +91,7 @@ class StateCorrector(Corrector):
     def _apply_stored(self, corrections: list[Correction]) -> None:
         # These come first, because a place below a dict key only exists once that key has been corrected.
         self.apply(filter(corrects_field, corrections))
-        remaining = [*filterfalse(corrects_field, corrections)]
+        remaining = sorted(filterfalse(corrects_field, corrections), key=lambda each: each[0] == SHARED)
         if any(self._has_changed.values()) and any(map(involves_private, remaining)):
             self._detect_renames_of_shared(remaining)
             remaining = relocated(remaining, self._exists)
@@ -142,7 +142,7 @@ class StateCorrector(Corrector):
                 if place[0] in attributes and _is_derived(model, name, copy_ids):
                     continue
                 if self._exists(place[:-2]):
-                    raise _lost_object(model, name, places[0])
+                    raise _lost_object(model, name, places[0], self._is_outdated(place))
                 self._detect_renamed_field(place[:-2])
 
     def _values_at(self, place: Place) -> list[Any]:
@@ -249,11 +249,13 @@ def _ids_in_fields(model: Any) -> set[int]:
     return {each for column in columns for each in column.mutable_ids()}
 
 
-def _lost_object(model: Any, name: str, source: Place) -> ValueError:
+def _lost_object(model: Any, name: str, source: Place, is_returning: bool) -> ValueError:
+    advice = "start the previous version, assign it a copy in a command, and stop gracefully"
+    if is_returning:  # the previous version lacks the model
+        advice = f"declare {source[0]} as it was, or remove the private attribute to discard its values"
     return ValueError(
         f"the private attribute {type(model).__name__}.{name} refers to an object in {source[0]}, "
-        "at a place that this version lacks; start the previous version, assign it a copy in a command, "
-        "and stop gracefully"
+        f"at a place that this version lacks; {advice}"
     )
 
 

@@ -11,9 +11,17 @@ from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree.classes import per_class
 from rpcfw.raft.services import values
-from rpcfw.raft.services.corrections import DATA_TYPES, MISSING, Comparison, Place, ValueColumn
+from rpcfw.raft.services.corrections import (
+    DATA_TYPES,
+    MISSING,
+    SHARED,
+    Comparison,
+    Correction,
+    Place,
+    ValueColumn,
+)
 from rpcfw.raft.services.private_attributes.declarations import DECLARED, private_names, private_type
-from rpcfw.raft.services.relocation import PRIVATE
+from rpcfw.raft.services.relocation import PRIVATE, involves_private
 
 logger = get_logger("rpcfw_raft")
 
@@ -40,6 +48,14 @@ def compare_state(live: dict[str, Any], restored: dict[str, Any]) -> Comparison:
     if any(private_names(cls) for column in state.mutable for cls in column.classes):
         _PrivateAttributes(state).compare()
     return state
+
+
+def in_stored_order(corrections: list[Correction]) -> list[Correction]:
+    """Move the values of private attributes to the end. Loading still restores them before it shares objects.
+
+    A member that runs 0.11.0 applies the list in order, and may not share copies whose private attributes differ.
+    """
+    return sorted(corrections, key=lambda each: each[0] != SHARED and involves_private(each))
 
 
 class _PrivateColumn(ValueColumn):
