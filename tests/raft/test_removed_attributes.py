@@ -541,6 +541,9 @@ def test_an_old_private_value_that_does_not_fit_is_ignored_if_its_model_is_repla
     third = deployed(second, accounts=list[Migrated])
     state = deployed(third, accounts=list[Migrated], index=list[Migrated]).instance
     assert state.index[0] is state.accounts[0]
+    # With another class, the old copy stays in the state.
+    with pytest.raises(ValueError, match=r"Migrated\._team.*city"):
+        deployed(third, accounts=list[Account], index=list[Migrated])
 
 
 def test_a_snapshot_lists_shared_models_before_their_private_values():

@@ -13,7 +13,15 @@ from itertools import chain, filterfalse, groupby
 from typing import Any, NamedTuple
 
 from rpcfw.raft.services import values
-from rpcfw.raft.services.corrections import MISSING, SHARED, Comparison, Correction, Place, are_equal
+from rpcfw.raft.services.corrections import (
+    MISSING,
+    SHARED,
+    Comparison,
+    Correction,
+    Place,
+    ValueColumn,
+    are_equal,
+)
 from rpcfw.raft.services.private_attributes.declarations import private_names, private_type
 from rpcfw.raft.services.private_attributes.loading import StateCorrector
 from rpcfw.raft.services.relocation import PRIVATE, is_private, self_contained
@@ -156,6 +164,18 @@ def _encoded(value: object) -> bytes | None:
         return None
 
 
+def _objects_in(state: dict[str, Any]) -> dict[int, Any]:
+    """Return all values in a state by their IDs, including those in private attributes."""
+    found: dict[int, Any] = {}
+    level: list[Any] = [state]
+    while new := {id(value): value for value in level if id(value) not in found}:
+        found.update(new)
+        owners = [*new.values()]
+        level = [value for column in ValueColumn("", owners, owners).children() for value in column.live]
+        level += [getattr(owner, PRIVATE) for owner in owners if private_names(type(owner))]
+    return found
+
+
 class RetainingCorrector(StateCorrector):
     """Also applies the corrections of attributes that the snapshot's writer had removed."""
 
@@ -171,8 +191,8 @@ class RetainingCorrector(StateCorrector):
         self._replaced: set[tuple[Any, ...]] = set()
         # The private attributes that have their own copy of an object, rather than only a reference to it.
         self._stored: set[tuple[Any, ...]] = set()
-        # The errors in restoring some places, which do not matter if newer objects replace their models.
-        self._failures: list[tuple[list[Place], ValueError]] = []
+        # The error for each model whose private attribute could not be restored.
+        self._failures: list[tuple[Any, ValueError]] = []
 
     def _split(self, corrections: list[Correction]) -> tuple[list[Correction], list[Correction]]:
         """Return the corrections of current attributes, and those that were kept for removed ones."""
@@ -188,8 +208,10 @@ class RetainingCorrector(StateCorrector):
                 with self._deferring_failure(places):
                     self._correct(places[0], kind, data)
         self._share_outdated([each for each in outdated if each[0] == SHARED])
-        for places, error in self._failures:
-            if any(map(self._is_as_stored, places)):
+        # An old copy does not matter if newer objects have replaced it everywhere.
+        remaining = _objects_in(self._attributes) if self._failures else {}
+        for model, error in self._failures:
+            if id(model) in remaining:
                 raise error
 
     @contextlib.contextmanager
@@ -197,7 +219,7 @@ class RetainingCorrector(StateCorrector):
         try:
             yield
         except ValueError as error:
-            self._failures.append((places, error))
+            self._failures += [(self._get(place[:-2]), error) for place in places]
 
     def _share_outdated(self, corrections: list[Correction]) -> None:
         kept = self._outdated
