@@ -1,5 +1,6 @@
 """Over gRPC, a value never arrives in another field, even without a lock file."""
 
+import asyncio
 import contextlib
 import textwrap
 from pathlib import Path
@@ -279,6 +280,34 @@ async def test_only_the_first_call_has_the_header_on_a_direct_connection(version
     old = version("old")
     await transfer(way, old, old)  # it makes three calls of two methods
     assert len(headers) == expected
+
+
+async def test_methods_with_equal_answers_are_settled_separately_and_errors_stay_errors(monkeypatch):
+    @rpcfw.service("tests.Twins")
+    class Twins:
+        async def first(self, number: int) -> int:
+            return number
+
+        async def second(self, number: int) -> int:
+            return number
+
+        async def fail(self, number: int) -> int:
+            raise RpcError(Code.NOT_FOUND, "missing")
+
+    headers = []
+    verdict_on = versions.verdict_on
+    monkeypatch.setattr(
+        protocol.versions, "verdict_on", lambda *given: headers.append(1) or verdict_on(*given)
+    )
+    async with connected("grpc", Twins()) as client:
+        stub = client.stub(Twins)
+        for method in stub.first, stub.second:
+            assert await asyncio.gather(method(1), method(2)) == [1, 2]
+        headers.clear()
+        assert [await stub.first(3), await stub.second(4)] == [3, 4]
+        assert not headers
+        errors = await asyncio.gather(stub.fail(1), stub.fail(2), return_exceptions=True)
+    assert [error.code for error in errors] == [Code.NOT_FOUND] * 2
 
 
 async def test_neither_side_sees_the_check_as_metadata():
