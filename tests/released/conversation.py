@@ -123,6 +123,7 @@ class Heard:
         steps: how far it is: items, and messages that begin or end the call.
         arguments: the arguments of the request.
         repeated: the values of each key that the request's metadata repeats.
+        key: the request's idempotency key and its entry `:chosen`, if the key has one.
         is_compressed: whether any part of a message was compressed.
         items: all of them.
         ends: replies and resets, each with its flags, metadata and value; errors without their text, for that is for
@@ -133,6 +134,7 @@ class Heard:
         self.steps = 0
         self.arguments: Any = None
         self.repeated: dict[str, list[Any]] = {}
+        self.key: tuple[bytes | str, str] | None = None
         self.is_compressed = False
         self.items: list[Any] = []
         self.ends: list[Any] = []
@@ -161,6 +163,8 @@ class Heard:
         elif frame.kind == REQUEST:
             metadata, self.arguments = _message(frame.flags, body)
             self.repeated = {key: values for key, values in metadata.items() if isinstance(values, list)}
+            if ":chosen" in metadata:
+                self.key = metadata[":key"], metadata[":chosen"]
             self.steps += 1
 
 

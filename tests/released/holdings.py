@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import dataclasses
 import json
 import re
 import socket
@@ -34,6 +35,10 @@ SERVER = Registration(
     instance="0123456789abcdef",
     started_at=1_700_000_000.5,
 )
+WILDCARD_SERVER = dataclasses.replace(
+    SERVER, endpoint=Endpoint.parse("tcp://127.0.0.1:7001?wildcard=127.0.0.2")
+)
+"""One address of a wildcard listener, whose label names the first address of its host."""
 MULTICAST = ("224.0.0.251", 5353)
 Holdings = dict[str, Any]
 
@@ -226,11 +231,11 @@ async def places(stored: Path | None = None) -> AsyncIterator[list[Place]]:
 
 
 @contextlib.asynccontextmanager
-async def registered(url: str) -> AsyncIterator[None]:
-    """Register a server with every field set."""
+async def registered(url: str, server: Registration = SERVER) -> AsyncIterator[None]:
+    """Register a server. The default one has every field set."""
     registry = open_registry(url)
     try:
-        async with registry.register(SERVER):
+        async with registry.register(server):
             yield
     finally:
         await registry.close()
@@ -242,6 +247,10 @@ async def _record(folder: Path) -> None:
             async with registered(place.url):
                 held = await place.dump()
             (folder / place.file).write_text(json.dumps(held, indent=1, ensure_ascii=False) + "\n")
+    network = NetworkHoldings()
+    async with network.listening(), registered(network.url, WILDCARD_SERVER):
+        held = await network.dump()
+    (folder / "zeroconf_wildcard.json").write_text(json.dumps(held, indent=1) + "\n")
 
 
 if __name__ == "__main__":

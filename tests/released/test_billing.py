@@ -81,10 +81,17 @@ async def test_a_message_waits_after_a_rollback_to_a_type_without_its_field(data
     assert app.delivered == []
 
 
-async def test_received_messages_are_recognized_and_belong_to_their_sender(database: Path) -> None:
+@pytest.mark.parametrize("database", [RELEASES[3]], ids=lambda release: release.name, indirect=True)
+async def test_a_record_without_a_digest_accepts_other_arguments(database: Path) -> None:
     app = Application(database)
     async with app.server:
         assert await app.complain("ada", "again") == "LATE"
+
+
+async def test_received_messages_are_recognized_and_belong_to_their_sender(database: Path) -> None:
+    app = Application(database)
+    async with app.server:
+        assert await app.complain("ada", "late") == "LATE"
         with pytest.raises(rpcfw.RpcError) as rejected:
             await app.complain("bob", "late")
         assert rejected.value.code is rpcfw.Code.ALREADY_EXISTS

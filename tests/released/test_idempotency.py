@@ -61,6 +61,20 @@ async def test_a_json_replay_keeps_aliases_and_computed_fields(stored: Any) -> N
     assert await request_refund(recorded_store(stored)) == stored["response"]
 
 
+@pytest.mark.parametrize(
+    "stored",
+    [path for release in RELEASES for path in release.glob("stored/no_json_copy.json")],
+    ids=lambda path: path.parts[-3],
+    indirect=True,
+)
+async def test_a_json_replay_without_a_copy_fails_with_the_stored_reason(
+    stored: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    error = await request_refund(recorded_store(stored), "/quotes")
+    assert (error["code"], error["details"]["outcome"]) == ("ABORTED", "unknown")
+    assert "gross_cents" in caplog.text
+
+
 @pytest.mark.integration
 async def test_no_call_with_a_record_in_redis_runs_again(stored: Any) -> None:
     with owned(Redis()) as server:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,9 @@ from typing import Any
 import pytest
 
 from rpcfw import open_registry
-from tests.released.holdings import SERVER, places, registered
+from rpcfw._core.endpoint import hashed_address
+from rpcfw.registry.zeroconf.records import query_ports_in
+from tests.released.holdings import MULTICAST, SERVER, NetworkHoldings, Place, places, registered
 from tests.released.releases import LATEST, RELEASES
 
 pytestmark = pytest.mark.integration
@@ -24,14 +27,34 @@ LEASE_MS = 10_000
 async def test_a_registration_written_by_the_release_is_found(stored: Path) -> None:
     async with places(stored) as all_places:
         for place in all_places:
-            held = json.loads((stored / place.file).read_text())
-            registry = open_registry(place.url)
-            looking = asyncio.create_task(found_at(registry))
-            while not looking.done():
-                await place.restore(held)  # servers repeat their announcements
-                await asyncio.wait([looking], timeout=0.2)
-            assert await looking == SERVER
-            await registry.close()
+            assert await restored(place, stored / place.file) == SERVER
+
+
+@pytest.mark.parametrize(
+    "sample",
+    [path for release in RELEASES for path in release.glob("stored/zeroconf_wildcard.json")],
+    ids=lambda path: path.parts[-3],
+)
+async def test_an_announcement_names_its_host_for_hashing_and_its_query_port(sample: Path) -> None:
+    found = await restored(NetworkHoldings(), sample)
+    assert (found.endpoint.address, hashed_address(found.endpoint)) == (
+        "tcp://127.0.0.1:7001",
+        "tcp://127.0.0.2:7001",
+    )
+    txt = txt_in(json.loads(sample.read_text())["packet"])
+    assert query_ports_in(txt) == {MULTICAST[1], int(txt.partition(b"queryport=")[2])}
+
+
+async def restored(place: Place, sample: Path) -> Any:
+    """Put a sample into a registry, and return the registration that a client finds there."""
+    held = json.loads(sample.read_text())
+    registry = open_registry(place.url)
+    looking = asyncio.create_task(found_at(registry))
+    while not looking.done():
+        await place.restore(held)  # servers repeat their announcements
+        await asyncio.wait([looking], timeout=0.2)
+    await registry.close()
+    return await looking
 
 
 async def found_at(registry: Any) -> Any:
@@ -72,13 +95,18 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
     return [] if old == new or near else [f"{where}: {new!r}"]
 
 
-def facts(packet: str) -> set[bytes]:
-    """The strings of the TXT record in a packet."""
+def txt_in(packet: str) -> bytes:
+    """Return the TXT record in a packet."""
     data = bytes.fromhex(packet)
     start = data.index(b"\x09txtvers=")
-    end = start + int.from_bytes(data[start - 2 : start], "big")
-    found = set()
-    while start < end:
-        found.add(data[start + 1 : start + 1 + data[start]])
-        start += 1 + data[start]
+    return data[start : start + int.from_bytes(data[start - 2 : start], "big")]
+
+
+def facts(packet: str) -> set[bytes]:
+    """Return the strings of the TXT record in a packet, without the random number of the query port."""
+    txt, found = txt_in(packet), set()
+    while txt:
+        end = 1 + txt[0]
+        found.add(re.sub(rb"^queryport=\d+$", b"queryport", txt[1:end]))
+        txt = txt[end:]
     return found

@@ -20,9 +20,7 @@ SERVICES = (
     *(Health, NameService, Reflection, StatisticsService),
     *(Peer, Admin, Replica, RegistryLeader, branches_of("shop.Stock")),
 )
-NEVER_CALLED = {
-    "raft.Replica.failures_until",  # only called on a member that lacks `compare`
-}
+NEVER_CALLED: set[str] = set()
 """The methods that the latest release serves, but never calls on the current version. They may be removed."""
 
 

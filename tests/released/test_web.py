@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+from google.protobuf import descriptor_pb2, descriptor_pool, empty_pb2, message_factory, unknown_fields
 from google.rpc import status_pb2
 
 from tests.released import web
@@ -117,16 +117,30 @@ def contains_model(descriptor: Any) -> bool:
     )
 
 
-def normalize_protobuf(descriptor: Any, framed: bytes) -> tuple[bool, Any]:
-    """Return whether a message is compressed, and its bytes, or its known fields if it contains a pydantic model."""
+def written_fields(descriptor: Any, data: bytes) -> set[str]:
+    """Return the names of the known fields in a message's bytes, at any depth. Parsing would lose explicit zeros."""
+    names = set()
+    for written in unknown_fields.UnknownFieldSet(empty_pb2.Empty.FromString(data)):
+        if field := descriptor.fields_by_number.get(written.field_number):
+            names.add(field.full_name)
+            if field.message_type:
+                names |= written_fields(field.message_type, written.data)
+    return names
+
+
+def normalize_protobuf(descriptor: Any, framed: bytes) -> tuple[bool, set[str], Any]:
+    """Return whether a message is compressed, the fields that it has, and its content.
+
+    The content is its bytes, or its known fields if it contains a pydantic model.
+    """
     is_compressed = framed[0] == 1
     data = gzip.decompress(framed[5:]) if is_compressed else framed[5:]
     message = message_factory.GetMessageClass(descriptor).FromString(data)
+    fields = written_fields(descriptor, data)
     if not contains_model(descriptor):
-        # This drops the explicit zeros of fields without presence, which no parser distinguishes from absent ones.
-        return is_compressed, message.SerializeToString(deterministic=True).hex()
+        return is_compressed, fields, message.SerializeToString(deterministic=True).hex()
     message.DiscardUnknownFields()
-    return is_compressed, message
+    return is_compressed, fields, message
 
 
 def normalize_grpc(exchange: Message, side: str) -> Message:

@@ -70,9 +70,10 @@ async def test_a_client_understands_a_server_of_the_release(scene: str) -> None:
     if scene in scenes.SAME_REQUESTS:
         for stream, before in heard_from(said, CLIENT).items():
             now = server.received[stream]
-            assert (now.arguments, now.items, now.repeated) == (
+            assert (now.arguments, now.items, now.repeated, now.key) == (
                 before.arguments,
                 before.items,
                 before.repeated,
+                before.key,
             )
             assert now.is_compressed == before.is_compressed

@@ -1,0 +1,67 @@
+BEGIN TRANSACTION;
+CREATE TABLE rpcfw_instances (
+	id VARCHAR(200) NOT NULL, 
+	application VARCHAR(200) NOT NULL, 
+	expires_at BIGINT NOT NULL, 
+	PRIMARY KEY (id)
+);
+INSERT INTO "rpcfw_instances" VALUES('0-00018bcfe5687e75b78e564aa8a82e7861','bank',1700000010241);
+INSERT INTO "rpcfw_instances" VALUES('relay-4381dc2ab14285160c808659aee005d51255add7264b318d07c7417292c7442c','0-00018bcfe5687e75b78e564aa8a82e7861',0);
+INSERT INTO "rpcfw_instances" VALUES('database','018bcfe568877d1780573649e070116b',0);
+CREATE TABLE rpcfw_outbox (
+	number INTEGER NOT NULL, 
+	id VARCHAR(200) NOT NULL, 
+	application VARCHAR(200) NOT NULL, 
+	format INTEGER NOT NULL, 
+	topic VARCHAR(200) NOT NULL, 
+	message_key VARCHAR(200) NOT NULL, 
+	body BLOB NOT NULL, 
+	sent_at BIGINT NOT NULL, 
+	due_at BIGINT NOT NULL, 
+	error TEXT NOT NULL, 
+	PRIMARY KEY (number)
+);
+INSERT INTO "rpcfw_outbox" VALUES(1,'018bcfe568d0744187ee2140d149c361','bank',1,'bank.booked','018bcfe568d0744187ee2140d149c361',X'81A66368616E676582A7246D656D626572AA5769746864726177616CA62476616C756581A563656E7473CD0145',1700000000216,1700000000325,'ConnectionError: the broker is unavailable');
+CREATE TABLE rpcfw_outbox_keys (
+	id VARCHAR(200) NOT NULL, 
+	delete_at BIGINT, 
+	PRIMARY KEY (id)
+);
+CREATE TABLE rpcfw_steps (
+	id VARCHAR(200) NOT NULL, 
+	format INTEGER NOT NULL, 
+	transaction_id VARCHAR(200) NOT NULL, 
+	state VARCHAR(200) NOT NULL, 
+	busy_until BIGINT NOT NULL, 
+	arguments BLOB, 
+	result BLOB, 
+	metadata BLOB, 
+	delete_at BIGINT, 
+	method BLOB, 
+	PRIMARY KEY (id)
+);
+INSERT INTO "rpcfw_steps" VALUES('f1e7cdc2a58878cb4cd3c4c550bea4cacb6d8afb1d2a1afdae9a4461d1e56c1a-eadc2ce204c6473e764e92c8492fed5efa6ccb31ed7016e10beee21a80602bb3',1,'f1e7cdc2a58878cb4cd3c4c550bea4cacb6d8afb1d2a1afdae9a4461d1e56c1a','type',1700000000121,NULL,X'31373030303030303030313231',X'9391A563656E747391A563656E747391A66368616E6765',4611686018427387904,NULL);
+INSERT INTO "rpcfw_steps" VALUES('88fdc664adc4f7229fff4d8537ffe7758d6f9e57db5228fca125def7ebb94a8a',1,'first','done',0,X'784989446419FE26169FE076CD48B4EE9E90AC7BE72F50E63BCDCFE3567B1872',X'A94F564552445241574E',X'83A673656E646572A0A6697373756572A0A6646967657374C410C1726B01A6C1E56FC011786B338756C4',8322560000180,NULL);
+INSERT INTO "rpcfw_steps" VALUES('6a6cb3eb713dc5d962cca0e3185edb8a78ac4fba29a1e2d4d46957ac8d7c3f0b',1,'of two tenants','done',0,NULL,NULL,NULL,8322560000194,NULL);
+INSERT INTO "rpcfw_steps" VALUES('4938da22b246b6f325c6157f120ead19e642ccce8a5fe9abe31009144f3a64a9',1,'of two tenants','done',0,X'91A461636D65',NULL,NULL,8322560000195,NULL);
+INSERT INTO "rpcfw_steps" VALUES('09c709e05c30bc68377f786ed9c4a843135605908bfa92297c43c33b5a63c04d',1,'of two tenants','done',0,NULL,NULL,NULL,8322560000199,NULL);
+INSERT INTO "rpcfw_steps" VALUES('fdbdaf3e85135bf8b27cf83c1b4aba8e11c31698ffd41ad53ff92fc76c1f5579',1,'of no tenant','done',0,X'90',NULL,NULL,8322560000203,NULL);
+INSERT INTO "rpcfw_steps" VALUES('018bcfe568eb78869f5e8ce2d9b76409',1,'open','done',0,X'81A87472616E7366657282A563656E7473CD0145A46D656D6FA472656E74',NULL,NULL,8322560000245,X'62616E6B2E4163636F756E74732F64656269740A7B227472616E73666572223A205B5B2263656E7473222C20226D656D6F225D5D7D');
+CREATE TABLE rpcfw_transactions (
+	id VARCHAR(200) NOT NULL, 
+	application VARCHAR(200) NOT NULL, 
+	format INTEGER NOT NULL, 
+	instance VARCHAR(200) NOT NULL, 
+	state TEXT NOT NULL, 
+	error TEXT NOT NULL, 
+	started_at BIGINT NOT NULL, 
+	request TEXT, 
+	delete_at BIGINT, 
+	PRIMARY KEY (id, application)
+);
+INSERT INTO "rpcfw_transactions" VALUES('open','bank',1,'0-00018bcfe5687e75b78e564aa8a82e7861','{"gid":"open","timeout_s":3600,"action":"","outcome":"open","branches":[{"name":"018bcfe568eb78869f5e8ce2d9b76409","method":"bank.Accounts/debit","is_pending":false,"trouble":"","note":"step","rows":["018bcfe568877d1780573649e070116b.837c8aaa","mem://local","",""]}],"owner":"018bcfe568e77057b7798df9ea892e4c","attempt":1,"abort_reason":null}','',1700000000231,NULL,NULL);
+CREATE INDEX ix_rpcfw_transactions_delete_at ON rpcfw_transactions (delete_at);
+CREATE INDEX ix_rpcfw_steps_delete_at ON rpcfw_steps (delete_at);
+CREATE INDEX ix_rpcfw_outbox_message_key ON rpcfw_outbox (message_key, due_at);
+CREATE INDEX ix_rpcfw_outbox_keys_delete_at ON rpcfw_outbox_keys (delete_at);
+COMMIT;
