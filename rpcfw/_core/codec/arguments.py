@@ -121,7 +121,7 @@ class _Parameter(msgspec.Struct, frozen=True):
     """Distinguishes the defaults 1 and True in the key of a cache."""
 
 
-def plan_of_arguments(
+def plan_of_arguments(  # noqa: PLR0913  # independent options
     name: str,
     fields: Sequence[tuple[str, object, object]],
     required: object,
@@ -129,6 +129,7 @@ def plan_of_arguments(
     reveal: bool = True,
     stored: bool = False,
     names_members: bool = True,
+    is_closed: bool = False,
 ) -> ArgumentsPlan:
     """Return the codec for a call's arguments. Methods with the same parameters share one.
 
@@ -139,6 +140,7 @@ def plan_of_arguments(
         reveal: Whether to send the values of secrets.
         stored: Whether rpcfw stores or copies the arguments for its own use, as in `plan_of`.
         names_members: Whether the members of untagged unions are named, as in `plan_of`.
+        is_closed: Whether the decoders reject a name that is not a parameter.
     """
     reducer = reducer_for(stored, names_members, reveal=reveal)
     defaults = [msgspec.NODEFAULT if default is required else default for _, _, default in fields]
@@ -149,18 +151,22 @@ def plan_of_arguments(
     # The defaults are part of the cache key, so a plan is only shared if they are immutable.
     if all(default is msgspec.NODEFAULT or isinstance(default, _IMMUTABLE) for default in defaults):
         # The name is part of the key too, so a shared plan has a generic one.
-        return _shared_plan("arguments", parameters, reveal, reducer)
-    return _plan(name, parameters, reveal, reducer)
+        return _shared_plan("arguments", parameters, reveal, reducer, is_closed)
+    return _plan(name, parameters, reveal, reducer, is_closed)
 
 
-def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, reducer: Reducer) -> ArgumentsPlan:
+def _plan(
+    name: str, parameters: tuple[_Parameter, ...], reveal: bool, reducer: Reducer, is_closed: bool
+) -> ArgumentsPlan:
     names = tuple(each.name for each in parameters)
     nodes = tuple(each.node for each in parameters)
     are_optional = [each.default is not msgspec.NODEFAULT for each in parameters]
     # A Struct can only be created by position if no required field follows an optional one.
     is_positional = are_optional == sorted(are_optional)
     fields = [(each.name, each.node.declared, _field(each.default)) for each in parameters]
-    record = msgspec.defstruct(name, fields, frozen=True, kw_only=not is_positional)
+    record = msgspec.defstruct(
+        name, fields, frozen=True, kw_only=not is_positional, forbid_unknown_fields=is_closed
+    )
     binaries = [
         (encode_value(each.name), place)
         for place, each in enumerate(parameters)

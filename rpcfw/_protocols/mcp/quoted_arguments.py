@@ -10,13 +10,14 @@ import contextlib
 import msgspec
 
 from rpcfw._core.codec import MessageError
+from rpcfw._protocols.http.parts.body import object_members
 from rpcfw._protocols.http.parts.values import checked_json
 from rpcfw._protocols.http.schemas.json_schema import Json
 
 
 def unquoted(data: bytes, input_schema: Json) -> bytes | None:
     """Return the arguments with JSON text parsed for each parameter that takes no string, or None if there is none."""
-    arguments = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+    arguments = object_members(data, is_msgpack=False) or {}
     parsed = {}
     for name, schema in input_schema.get("properties", {}).items():
         if name in arguments and not _takes_string(schema, input_schema.get("$defs", {})):

@@ -8,13 +8,11 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.codec import MessageError
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.tree import node_of
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.http.encodings import JSON
 from rpcfw._protocols.http.gateway import codec_class
-from rpcfw._protocols.http.parts.values import raw_struct
 from rpcfw._protocols.http.routing.routes import Route, operations_of
 from rpcfw._protocols.http.schemas.json_schema import Json
 from rpcfw._protocols.mcp.field_names import FieldNames
@@ -51,11 +49,6 @@ class Tool:
             fix = f"remove {marker!r}, or mark another method that calls this one"
             raise InterfaceError(f"{spec.path} cannot be a tool: {error}; {fix}") from None
         check_media(self._result, spec.path)
-        self._names = [each.name for each in operation.in_body]
-        # This decoder only rejects unknown argument names. `FieldNames` does that for the fields inside arguments.
-        self._name_checker: msgspec.json.Decoder[Any] = msgspec.json.Decoder(
-            raw_struct(tuple(self._names), is_closed=True)
-        )
         self._field_names = FieldNames(operation.in_body)
         self.listed: Json = {
             "name": self.name,
@@ -71,14 +64,7 @@ class Tool:
             self.listed["outputSchema"], self._is_wrapped = output_schema(spec)
 
     def arguments(self, data: bytes) -> tuple[Any, ...]:
-        """Decode the arguments. Raises MessageError for an unknown name, and RpcError for an invalid value."""
-        try:
-            self._name_checker.decode(data)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            expected = ", ".join(self._names) or "none"
-            raise MessageError(
-                f"invalid arguments ({error!s:.200}); the parameters are: {expected}"
-            ) from None
+        """Decode the arguments. Raises MessageError for an unknown field, and RpcError for any other problem."""
         try:
             return self._decode(data)
         except RpcError as error:

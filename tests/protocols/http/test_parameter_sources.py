@@ -183,7 +183,7 @@ async def test_a_value_in_any_place_is_used_or_rejected(route, encoding):
     ("target", "body", "problem"),
     [
         ("/Orders/get?full=1", {"number": 7}, "full: pass this parameter in the body"),
-        ("/Orders/get?number=7&trace=1", {"number": 7, "new": 1}, ""),
+        ("/Orders/get?number=7&trace=1", {"number": 7}, ""),
         ("PATCH /orders/7?number=7", {"number": 7, "note": "a"}, ""),
         ("PATCH /orders/7", {"number": 8, "note": "a"}, "number: pass this parameter in the path"),
         ("PUT /orders/7", {"sku": "a", "note": "b"}, "note: pass this parameter in the query string"),

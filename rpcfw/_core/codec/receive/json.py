@@ -164,7 +164,8 @@ def _arguments_parser(node: Record) -> Convert:
     for field, info in zip(node.fields, msgspec.structs.fields(node.cls), strict=True):
         default = make_field(default=info.default, default_factory=info.default_factory)
         with_texts.append((field.name, msgspec.Raw if field.name in validators else field.type, default))
-    parse = decoder_of(node_of(msgspec.defstruct("arguments", with_texts, kw_only=True)), JSON)
+    record = msgspec.defstruct("arguments", with_texts, kw_only=True, forbid_unknown_fields=node.shape.closed)
+    parse = decoder_of(node_of(record), JSON)
 
     def parse_arguments(data: bytes) -> object:
         values = msgspec.structs.asdict(parse(data))

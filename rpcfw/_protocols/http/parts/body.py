@@ -27,11 +27,13 @@ class RequestBody:
         is_whole: Whether the body is the value of the only parameter, instead of an object with a key for each.
         embedded: The body's only message parameter, if it must be sent under its name, as in ``{"order": {...}}``.
             `MisplacedKeys` uses it to detect a caller that sends the message as the whole body.
+        is_closed: Whether a key that is not a parameter is an error.
     """
 
     parameters: tuple[Parameter, ...] = ()
     is_whole: bool = False
     embedded: Parameter | None = None
+    is_closed: bool = False
 
     @property
     def whole(self) -> Parameter | None:
@@ -61,7 +63,7 @@ class BodyReader:
         self._renamed = renamed
         self._has_aliases = has_aliases
         self._identifiers = {each.name: identifier(each) for each in body.parameters}
-        self._plan = arguments_plan(body.parameters)
+        self._plan = arguments_plan(body.parameters, is_closed=body.is_closed)
         self._decode_object: Callable[[bytes], tuple[Any, ...]] = self._plan.json_decoder()
         self._decode_whole: Callable[[bytes], Any] | None = None
         self._whole_key = ""
@@ -106,6 +108,19 @@ class BodyReader:
             return tuple(self._plan.decode(body))
         except Exception as error:
             raise self._plan.decoding_error(error, body) from None
+
+    def name_error(self, body: bytes, is_msgpack: bool) -> MessageError | None:
+        """Return an error that lists the parameters, unless a body is an object that only has their names."""
+        names = tuple(self._identifiers)
+        library = msgspec.msgpack if is_msgpack else msgspec.json
+        try:
+            library.decode(body, type=raw_struct(names, is_closed=True))
+        except msgspec.ValidationError as error:
+            expected = ", ".join(names) or "none"
+            return MessageError(f"invalid arguments ({error!s:.200}); the parameters are: {expected}")
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+            pass  # the decoder's own error describes a malformed body
+        return None
 
     def _with_identifiers(self, body: bytes, library: Any) -> bytes:
         """Return an object with the keys that the decoder expects. Unknown keys are skipped without using memory."""

@@ -45,10 +45,10 @@ _BOOLEANS: Final = {
 }
 
 
-def arguments_plan(parameters: Sequence[Parameter]) -> ArgumentsPlan:
+def arguments_plan(parameters: Sequence[Parameter], *, is_closed: bool = False) -> ArgumentsPlan:
     """Return the plan for an object that has the `identifier` of each parameter as a key."""
     fields = [(identifier(each), each.type, each.default) for each in parameters]
-    return plan_of_arguments("arguments", fields, REQUIRED)
+    return plan_of_arguments("arguments", fields, REQUIRED, is_closed=is_closed)
 
 
 def identifier(parameter: Parameter) -> str:

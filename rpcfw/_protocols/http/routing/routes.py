@@ -204,7 +204,7 @@ def operations_of(method: MethodSpec, proto_json: bool = False) -> Iterator[Http
     stream = method.stream_parameter
     given = tuple(with_default(each) for each in method.parameters if not each.is_stream)
     if stream is None:
-        yield HttpOperation(method, "POST", path, body=RequestBody(given))
+        yield HttpOperation(method, "POST", path, body=RequestBody(given, is_closed=True))
     else:
         yield HttpOperation(method, "POST", path, QueryParameters(given), stream=stream)
 

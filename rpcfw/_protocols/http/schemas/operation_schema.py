@@ -126,7 +126,8 @@ def _request_body(operation: HttpOperation, schemas: Schemas, name: str) -> Json
     if (whole := operation.body.whole) is not None:
         schema = fields[whole.name]
     else:
-        schema = _named(object_of(fields, required), name, schemas)
+        others = {"additionalProperties": False} if operation.body.is_closed else {}
+        schema = _named(object_of(fields, required) | others, name, schemas)
     return {"required": bool(required), "content": {JSON: {"schema": schema}}}
 
 
