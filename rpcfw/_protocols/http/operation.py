@@ -30,7 +30,7 @@ class HttpOperation:
         bind: If the parameters are fields of a request message, a function that builds the message from the values of
             all `parameters`.
         is_proto: Whether the rule uses protobuf's JSON. Descriptors then define the query string and the bodies.
-        cancel_on_disconnect: The argument of `Http` with this name.
+        cancel_on_disconnect: Whether the handler of a complete request is cancelled if its client disconnects.
         hidden_services: For a health check, the services that `expose` omits.
     """
 

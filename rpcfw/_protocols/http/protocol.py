@@ -64,8 +64,8 @@ class Http(HttpProtocol):
             not set its own. `fastapi_operation_id` returns those of FastAPI.
         security_schemes: The document's security schemes by name, as OpenAPI writes them. They replace those that
             follow from `Login`, and only describe the API.
-        cancel_on_disconnect: Whether a handler is cancelled if its client disconnects. If this is False, a request that
-            has arrived completely runs to its end, as in FastAPI, unless its method returns a stream.
+        cancel_on_disconnect: Whether a handler is cancelled if its client disconnects. By default, only that of a GET
+            route is. An incomplete request and a method that returns a stream are always cancelled.
 
     Raises:
         ValueError: `listen`, an origin, a host, `openapi_url` or a security scheme is invalid.
@@ -96,7 +96,7 @@ class Http(HttpProtocol):
         description: str = "",
         operation_id: OperationNamer | None = None,
         security_schemes: Mapping[str, Mapping[str, Any]] | None = None,
-        cancel_on_disconnect: bool = True,
+        cancel_on_disconnect: bool | None = None,
     ) -> None:
         super().__init__(listen, expose, trusted_proxies)
         self._proto_json = proto_json
@@ -167,9 +167,13 @@ class Http(HttpProtocol):
         if method.service == HEALTH:
             hidden = hidden_services(self._host.specs, self._specs)
             served = [dataclasses.replace(each, hidden_services=hidden) for each in served]
-        if self._cancel_on_disconnect:
-            return served
-        return [dataclasses.replace(each, cancel_on_disconnect=False) for each in served]
+        return [dataclasses.replace(each, cancel_on_disconnect=self._cancels(each)) for each in served]
+
+    def _cancels(self, operation: HttpOperation) -> bool:
+        """Return whether a disconnect cancels an operation. Any verb but GET may be between two changes."""
+        if self._cancel_on_disconnect is None:
+            return operation.verb == "GET"
+        return self._cancel_on_disconnect
 
     def _document(
         self, specs: Sequence[ServiceSpec], middleware: Sequence[Any], title: str | None = None

@@ -324,6 +324,14 @@ class Orders:
         self.outcome.set_result("finished")
         return "receipt" * 20_000
 
+    @http.get("/orders")
+    async def poll(self) -> None:
+        await self.place()
+
+    @http.delete("/orders")
+    async def cancel(self) -> None:
+        await self.place()
+
     @http.post("/form", form=True)
     async def submit(self, sku: str) -> None:
         await self.place()
@@ -349,8 +357,8 @@ class Orders:
     ids=["compiled", "python", "form", "upload", "incomplete upload", "stream", "deadline"],
 )
 @virtual_time
-async def test_a_complete_request_can_finish_after_its_client_disconnects(data, outcome):
-    async with serving(orders := Orders(), http=http.Http(cancel_on_disconnect=False)) as site:
+async def test_a_complete_request_finishes_after_its_client_disconnects(data, outcome):
+    async with serving(orders := Orders()) as site:
         connection = await site.send(data)
         await orders.started.wait()
         connection.close()
@@ -360,9 +368,24 @@ async def test_a_complete_request_can_finish_after_its_client_disconnects(data, 
     assert orders.outcome.result() == outcome
 
 
-@pytest.mark.parametrize("cancels", [False, True])
+@pytest.mark.parametrize(
+    ("options", "line", "cancels"),
+    [
+        ({}, "POST /orders", False),
+        ({}, "DELETE /orders", False),
+        ({}, "POST /Orders/poll", False),
+        ({}, "GET /orders", True),
+        ({}, "HEAD /orders", True),
+        ({"cancel_on_disconnect": True}, "POST /orders", True),
+        ({"cancel_on_disconnect": True}, "POST /Orders/place", True),
+        ({"cancel_on_disconnect": False}, "POST /orders", False),
+        ({"cancel_on_disconnect": False}, "GET /orders", False),
+    ],
+)
 @pytest.mark.parametrize("way", ["compiled", "python", "http2"])
-async def test_the_option_decides_whether_a_closed_socket_cancels_the_handler(way, cancels, monkeypatch):
+async def test_the_verb_and_the_option_decide_whether_a_closed_socket_cancels_the_handler(
+    way, options, line, cancels, monkeypatch
+):
     orders = Orders()
     on_disconnect = HttpCall.on_disconnect
 
@@ -371,8 +394,8 @@ async def test_the_option_decides_whether_a_closed_socket_cancels_the_handler(wa
         orders.paid.set()
 
     monkeypatch.setattr(HttpCall, "on_disconnect", pay_after_disconnect)
-    async with served(orders, way, http.Http(cancel_on_disconnect=cancels)) as web:
-        posting = asyncio.create_task(web.post("/orders"))
+    async with served(orders, way, http.Http(**options)) as web:
+        posting = asyncio.create_task(web.request(*line.split()))
         await orders.started.wait()
         posting.cancel()
         await asyncio.wait([posting])
@@ -387,7 +410,7 @@ async def test_asgi_middleware_surrounds_a_handler_whose_client_has_disconnected
     orders = Orders()
     original = fastapi.FastAPI()
     original.post("/orders")(orders.place)
-    ported = http.asgi(orders, http=http.Http(cancel_on_disconnect=False))
+    ported = http.asgi(orders)
     received, sent = asyncio.Queue(), asyncio.Queue()
     if not is_gone_at_once:
         received.put_nowait({"type": "http.request"})
