@@ -25,15 +25,12 @@ from rpcfw._protocols.http.gateway import HttpGateway
 from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
-from rpcfw._protocols.http.policies.exposure import exposed_specs, hidden_services
+from rpcfw._protocols.http.policies.exposure import hidden_services
 from rpcfw._protocols.http.routing.routes import operations_of, skipped_routes_of
 from rpcfw._protocols.http.schemas.document import DocumentOptions, OperationNamer, chosen_ids, document_of
 from rpcfw._protocols.http.schemas.security import checked_schemes
 from rpcfw.errors import InterfaceError
 from rpcfw.health import HEALTH
-
-_BETWEEN_RAFT_MEMBERS = ("raft.Peer", "raft.Replica")
-"""The services that the OpenAPI document omits, unless `expose` lists them."""
 
 
 class Http(HttpProtocol):
@@ -52,7 +49,8 @@ class Http(HttpProtocol):
         encodings: Body formats to support in addition to JSON and msgpack.
         docs: Whether to serve the OpenAPI document, and Swagger UI at ``/docs``.
         title: The title of the OpenAPI document. Defaults to the names of the services.
-        expose: The services and methods to serve, as classes or names such as ``"shop.Orders/get"``. Defaults to all.
+        expose: The services and methods to serve, as classes or names such as ``"shop.Orders/get"``. Defaults to all,
+            except for those of Raft.
         errors: A function that returns the status and body for a `Failure`, or None to keep the default response.
         rest_only: Whether to serve only REST routes, without ``POST /Service/method``.
         trusted_proxies: The addresses or networks whose ``X-Forwarded-For`` and ``X-Forwarded-Proto`` headers apply.
@@ -179,9 +177,7 @@ class Http(HttpProtocol):
         self, specs: Sequence[ServiceSpec], middleware: Sequence[Any], title: str | None = None
     ) -> dict[str, Any]:
         options = dataclasses.replace(self._document_options, title=title or self._document_options.title)
-        if self._expose is None:
-            specs = [spec for spec in specs if spec.name not in _BETWEEN_RAFT_MEMBERS]
-        return document_of(exposed_specs(specs, self._expose), middleware, options)
+        return document_of(self._exposed(specs), middleware, options)
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
         """Return an HTTP/1.1 connection if HTTP shares the server's ports and `first` starts a request."""

@@ -79,9 +79,9 @@ async def test_only_exposed_methods_are_served_and_listed(expose, expected, rest
             assert connect.is_success == (f"'{name}'" in reflected) == is_exposed
 
 
-def test_the_calls_between_raft_members_are_only_documented_if_exposed_by_name():
+def test_the_services_of_raft_are_only_documented_if_exposed_by_name():
     paths = http.openapi(Admin, Peer, Replica, rpcfw.raft.Admin)["paths"]
-    assert {path.split("/")[1] for path in paths} == {"shop.Admin", "raft.Admin"}
+    assert {path.split("/")[1] for path in paths} == {"shop.Admin"}
     assert "/raft.Peer/heartbeat" in http.openapi(Peer, http=Http(expose=[Peer]))["paths"]
 
 
