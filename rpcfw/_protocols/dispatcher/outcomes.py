@@ -106,20 +106,20 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
 
 
 def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) -> RpcError:
-    """Return the error to send to the caller, hiding the addresses of other servers that the handler called.
+    """Return the error to send to the caller, hiding the addresses and the arguments of the handler's own calls.
 
     Args:
         path: the method that was called.
         answer: the error to send, which may contain downstream addresses.
         error: the original error.
-        dev: keep the addresses.
+        dev: hide nothing.
     """
     # A downstream call was interrupted and may have run, so the outcome of this call is unknown too.
     if is_lost_call(error):
         answer = _with_detail(answer, "outcome", "unknown")
     if error.origin is Origin.REMOTE:
         with_view(answer, DOWNSTREAM_VIEWS.get(error.code))
-    if not (error.origin is Origin.CONNECTION or error.names_nodes):
+    if not (error.origin is Origin.CONNECTION or error.names_nodes or _quotes_arguments(error)):
         return answer
     if answer.code is Code.UNAVAILABLE and "retry_after_s" in answer.details:
         # The delay concerns this server's backend, so the caller may try another server at once.
@@ -133,6 +133,11 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
     details = {name: value for name, value in answer.details.items() if name in _RETRY_DETAILS}
     hidden = RpcError(error.code, message, details, executed=answer.executed)
     return with_view(hidden, PublicView(f"{path}: a downstream call failed"))
+
+
+def _quotes_arguments(error: RpcError) -> bool:
+    """Return whether another server has rejected the arguments of a call, which may include a secret."""
+    return error.origin is Origin.REMOTE and error.code is Code.INVALID_ARGUMENT and error.executed is False
 
 
 def _with_detail(error: RpcError, name: str, value: object) -> RpcError:

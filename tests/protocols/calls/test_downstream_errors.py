@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
+from typing import Annotated, Any
 
+import pydantic
 import pytest
 
 import rpcfw
 from rpcfw import Code, RpcError
+from rpcfw.grpc import Grpc
 from rpcfw.testing.memory import in_memory
 from rpcfw.transport import MemoryTransport
 from tests.support.harness import QUIET
@@ -90,3 +92,45 @@ async def test_a_downstream_error_response_is_forwarded_and_dev_mode_forwards_al
             async with outer.inner:
                 with pytest.raises(RpcError, match=r"secret-a\.sock"):
                     await client.stub(Outer).get()
+
+
+@rpcfw.service("tests.Fraud")
+class Fraud:
+    async def check(self, api_key: Annotated[str, pydantic.Field(pattern="^v2_")], cents: int) -> None:
+        raise RpcError(Code.INVALID_ARGUMENT, f"{cents} cents are too few")
+
+
+@rpcfw.service("tests.Shop")
+class Shop:
+    def __init__(self, fraud: Fraud, api_key: Any) -> None:
+        self._fraud, self._api_key = fraud, api_key
+
+    async def buy(self) -> None:
+        await self._fraud.check(self._api_key, 5)
+
+
+async def error_of_shop(api_key: Any, query: str = "", **options: Any) -> RpcError:
+    async with (
+        rpcfw.serve(Fraud(), protocols=[Grpc(reflection=False)]) as fraud,
+        rpcfw.connect(f"{fraud.endpoint.address}{query}", **options) as backend,
+        rpcfw.serve(Shop(backend.stub(Fraud), api_key)) as shop,
+        rpcfw.connect(shop.endpoint) as client,
+    ):
+        with pytest.raises(RpcError) as caught:
+            await client.stub(Shop).buy()
+    return caught.value
+
+
+@pytest.mark.parametrize("options", [{}, {"retry": None}])
+@pytest.mark.parametrize("query", ["", "?protocol=grpc"])
+@pytest.mark.parametrize("api_key", ["v1_secret", ["v2_secret"]], ids=["constraint", "type"])
+async def test_a_caller_does_not_see_an_argument_that_a_backend_rejects(api_key, query, options, caplog):
+    error = await error_of_shop(api_key, query, **options)
+    assert error.message == "tests.Shop/buy: a downstream call failed; see the server's log for details"
+    assert (error.code, error.executed, error.details) == (Code.INVALID_ARGUMENT, True, {})
+    assert "api_key" in caplog.text
+
+
+@pytest.mark.parametrize("query", ["", "?protocol=grpc"])
+async def test_an_invalid_argument_that_the_method_of_a_backend_reports_is_forwarded(query):
+    assert (await error_of_shop("v2_secret", query)).message == "5 cents are too few"
