@@ -120,8 +120,8 @@ def after_reply[**P](function: Callable[P, object], /, *args: P.args, **kwargs: 
     """Call a function in the background once the current call has succeeded. If the call fails, it is not called.
 
     An async function runs in its own task, and any other function in a thread. The call's deadline and cancellation do
-    not apply to it, but `Propagate` and `PropagatePriority` still forward the call's metadata. Its exceptions are
-    logged, and a graceful shutdown waits for it during the grace period.
+    not apply to it, but `Propagate`, `PropagatePriority` and `OnBehalf` still forward the call's metadata and caller.
+    Its exceptions are logged, and a graceful shutdown waits for it during the grace period.
 
     Example:
         ```python
@@ -149,7 +149,8 @@ def after_reply[**P](function: Callable[P, object], /, *args: P.args, **kwargs: 
     with detached():
         variables = contextvars.copy_context()
     variables.run(_background_dispatcher.set, dispatcher)
-    variables.run(background_metadata.set, incoming_metadata())
+    # Inside `detached`, the metadata is None. It stays so, because `OnBehalf` must not forward the caller either.
+    variables.run(background_metadata.set, incoming_metadata() if call else background_metadata.get())
 
     def start() -> None:
         variables.run(background.start, work, f"the background work {name}{origin}")

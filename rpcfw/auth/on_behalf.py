@@ -6,7 +6,7 @@ import json
 from collections.abc import Awaitable
 from typing import Any
 
-from rpcfw._core.call import Call, Handler, serving
+from rpcfw._core.call import Call, Handler, background_metadata, current_principals, serving
 from rpcfw._core.principal import ON_BEHALF_OF, Principal
 
 
@@ -15,8 +15,8 @@ class OnBehalf:
 
     Use this in a service that calls other services while handling a request. The service authenticates with its own
     credentials and also sends the user's name and roles. The receiving server accepts them only if the service has the
-    role set in ``Login(delegates=...)``, and exposes the service as `Principal.actor`. Calls made outside a user's
-    request, for example from a timer, carry only the service's identity.
+    role set in ``Login(delegates=...)``, and exposes the service as `Principal.actor`. Work in `rpcfw.after_reply`
+    also acts for the user. Calls from a timer, or inside `rpcfw.detached`, carry only the service's identity.
 
     Example:
         ```python
@@ -30,13 +30,20 @@ class OnBehalf:
         """Return a handler that adds the current user to each call and passes it to `handler`."""
 
         def send(call: Call) -> Awaitable[Any]:
-            served = serving()
-            user = served.principal if served is not None else None
+            user = _current_user()
             if not user:
                 return handler(call)
             return handler(call.with_metadata(on_behalf_of(user)))
 
         return send
+
+
+def _current_user() -> Principal | None:
+    """Return the caller of the current call, or of the call that scheduled the current `after_reply` work."""
+    if (call := serving()) is not None:
+        return call.principal
+    is_background_work = background_metadata.get() is not None
+    return current_principals()[0] if is_background_work else None
 
 
 def on_behalf_of(user: Principal) -> dict[str, str]:
