@@ -26,6 +26,8 @@ _background_dispatcher: contextvars.ContextVar[Dispatcher | None] = contextvars.
     "rpcfw_work", default=None
 )
 """The dispatcher of the server whose background work is running in this context."""
+request_tasks: contextvars.ContextVar[set[asyncio.Task[Any]]] = contextvars.ContextVar("rpcfw_request_tasks")
+"""The unfinished tasks that `AsgiApp` awaits for the current request. Only set if shutdown would not wait for them."""
 
 
 class Background:
@@ -35,12 +37,10 @@ class Background:
 
     Attributes:
         shutting_down: Set when the server starts to shut down.
-        warning: A message to log when work is first started. `AsgiApp` sets it if shutdown will not wait for work.
     """
 
     def __init__(self, threads: int) -> None:
         self.shutting_down = asyncio.Event()
-        self.warning = ""
         self._max_threads = threads
         self._threads: ThreadPoolExecutor | None = None
         self._tasks: dict[asyncio.Task[Any], None] = {}  # ordered, to keep simulations deterministic
@@ -56,12 +56,10 @@ class Background:
         if self._is_stopped:
             logger.warning("%s was not started because the server has shut down", name)
             return
-        if self.warning:
-            logger.warning("%s", self.warning)
-            self.warning = ""
         task = asyncio.get_running_loop().create_task(self._run(work, name), name=name)
         self._tasks[task] = None
         task.add_done_callback(self._on_done)
+        _add_to_request(task)
 
     def track(self, task: asyncio.Task[None]) -> None:
         """Make a graceful shutdown wait for a task that was created elsewhere, and cancel it after the grace period.
@@ -169,6 +167,16 @@ def _start_after(context: ServerContext | None, start: Callable[[], None]) -> No
         start()
     else:
         context.pending_work().starts.append(start)
+        # The handler's task starts the work when it ends, which can be after the response.
+        _add_to_request(context.task or asyncio.current_task())
+
+
+def _add_to_request(task: asyncio.Task[Any] | None) -> None:
+    """Add a task to `request_tasks`, if that is set."""
+    tasks = request_tasks.get(None)
+    if tasks is not None and task is not None:
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
 
 
 async def wait_for_shutdown() -> None:

@@ -377,15 +377,36 @@ async def test_uvicorn_ends_streams_and_waits_for_work_of_a_mounted_application(
     assert jobs.log == ["subscribed", "work"]
 
 
-def test_a_mounted_application_without_its_lifespan_warns_once(caplog):
-    async def call_twice():
-        transport = httpx.ASGITransport(rpcfw.http.asgi(jobs))
-        async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
-            await client.post("/Jobs/at_once")
-            await client.post("/Jobs/at_once")
-        while len(jobs.log) < 2:
-            await asyncio.sleep(0)
+@pytest.mark.parametrize("method", ["at_once", "later", "blocking", "large", "stream"])
+def test_without_a_lifespan_the_asgi_call_awaits_the_work_after_the_response(method, caplog):
+    async def work():
+        await responded.wait()
+        await asyncio.sleep(0.01)
+        rpcfw.after_reply(further_work)
 
-    jobs = recording()
-    asyncio.run(asyncio.wait_for(call_twice(), 30))
-    assert caplog.text.count("FastAPI(lifespan=rpc_app.lifespan)") == 1
+    async def further_work():
+        await asyncio.sleep(0.01)
+        jobs.log.append("work")
+
+    async def send(message):
+        if message["type"] == "http.response.body" and not message.get("more_body"):
+            responded.set()
+
+    async def call():
+        received = asyncio.Queue()
+        received.put_nowait({"type": "http.request"})
+        scope = {"type": "http", "method": "POST", "path": f"/Jobs/{method}", "headers": []}
+        await rpcfw.http.asgi(jobs)(scope, received.get, send)
+        assert jobs.log[-1:] == ["work"]
+
+    jobs, responded = Jobs(work), asyncio.Event()
+    asyncio.run(asyncio.wait_for(call(), 30))
+    assert not caplog.messages
+
+
+async def test_with_a_lifespan_the_grace_period_limits_the_work_instead(caplog):
+    rpc = rpcfw.http.asgi(Jobs(asyncio.Event().wait), grace_s=0.01)
+    transport = httpx.ASGITransport(rpc)
+    async with rpc.lifespan(), httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
+        assert (await client.post("/Jobs/at_once")).json() == 1
+    assert "was cancelled before it finished" in caplog.text
