@@ -55,7 +55,7 @@ async def test_a_disconnect_after_a_large_upload_cancels_the_handler():
         [{"type": "http.disconnect"}, {"type": "http.request", "body": bytes(300_000)}],
         Service(),
     )
-    app = rpcfw.http.asgi(service, limits=limits())
+    app = rpcfw.http.asgi(service, http=rpcfw.http.Http(cancel_on_disconnect=True), limits=limits())
     assert await statuses_of(app, "/T/upload?waits=1", lambda: asyncio.sleep(1, messages.pop())) == [499]
     assert service.cancelled.is_set()
 
@@ -121,7 +121,7 @@ async def test_services_run_under_uvicorn(parser, caplog):
     caplog.set_level("INFO", "rpcfw")
     service, listener = Service(), socket.create_server(("127.0.0.1", 0))
     config = uvicorn.Config(
-        rpcfw.http.asgi(service, Pages()),
+        rpcfw.http.asgi(service, Pages(), http=rpcfw.http.Http(cancel_on_disconnect=True)),
         http=parser,
         ws="none",
         root_path="/api",
