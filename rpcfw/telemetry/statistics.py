@@ -140,7 +140,7 @@ class Statistics(Observer):
 
 
 def follow_token(token: str | Path) -> Callable[[], str]:
-    """Return a function that returns a token, or the current one in a file, which is "" if the file was emptied.
+    """Return a function that returns a token, or the current one in a file, which is "" if the file stays invalid.
 
     Raises ValueError if the token is invalid.
     """
