@@ -8,8 +8,8 @@ turns the rules into filters. A filter that would leave no instance is *ignored*
 
 The page's Drain and Undo buttons ask for confirmation if calls outside a canary's share would reach it, if calls
 would fall back to drained instances, or if no instance would be left. Remove always asks, and gives the same
-warnings. Save rule asks only if a filter would leave no instance, because a rule may be meant to send more calls to a
-canary. Roll back never asks.
+warnings. Save rule and Roll back ask only if a filter would leave no instance, because a rule may be meant to send
+more calls to a canary.
 """
 
 from __future__ import annotations

@@ -84,10 +84,10 @@ function confirmed(verb, what, dangers) {
   });
 }
 
-/** Return whether to save a rule from the form. Ask first if it would leave calls without an instance. */
-export async function maySave(rule, value) {
+/** Return whether to save a rule. Ask first if it would leave calls without an instance. */
+export async function maySave(verb, rule, value) {
   const dangers = await dangersOf(rule, value, true);
-  return !dangers.length || confirmed("Save", `the ${rule.kind} rule of ${rule.target}`, dangers);
+  return !dangers.length || confirmed(verb, `the ${rule.kind} rule of ${rule.target}`, dangers);
 }
 
 /** Return the button that drains an instance, or restores it if it is disabled or has a weight rule of 0. */
@@ -121,7 +121,10 @@ export function rollBackButton(state, rule) {
   const value = rule && JSON.parse(rule.value);
   if (!value?.percent) return null;
   const stopped = JSON.stringify({ ...value, percent: 0 });
-  const rollBack = () => report(`Rolled back ${nameOf(rule)}`, edit(rule, stopped, rule));
+  async function rollBack() {
+    if (!(await maySave("Roll back", rule, stopped))) return;
+    await report(`Rolled back ${nameOf(rule)}`, edit(rule, stopped, rule));
+  }
   return action(state, "Roll back", rollBack, "button.bad");
 }
 

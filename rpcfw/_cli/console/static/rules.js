@@ -231,7 +231,7 @@ export function rulesPanel(service) {
       const rule = chosen();
       const value = entered();
       const expected = replaced;
-      if (!(await maySave(rule, value))) return;
+      if (!(await maySave("Save", rule, value))) return;
       // The next edit must expect the stored value, which has lowercase metadata names and full URLs.
       const previewing = request("preview", { ...rule, value }).catch(() => ({ value }));
       const [warning, stored] = await Promise.all([edit(rule, value, expected), previewing]);
