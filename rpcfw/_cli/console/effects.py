@@ -52,6 +52,14 @@ class DryRun:
         call: Any = SimpleNamespace(method=method, metadata=dict(sample.metadata), draw=draw)
         return self.routing.plan(self.live, self._known, call, is_usable=lambda *_: True)
 
+    def failing_share(self, call: CallSample) -> float:
+        """Return the share of such calls, from 0 to 1, for which a forced rule leaves no instance."""
+        percent = 0.0
+        for start, end in canary_ranges([self.table]):
+            if any(rule.is_forced for rule in self.plan(call, start).ignored):
+                percent += end - start
+        return percent / 100
+
     def rules_behind(self, filter_name: str) -> list[RuleKey]:
         """Return the rules that make up a filter, whose name is like "shop.Orders route beta"."""
         kind, _, route = filter_name.removeprefix(f"{self._service} ").partition(" ")
@@ -67,15 +75,24 @@ class DryRun:
 
 
 def roles(rules: Rules, entries: Sequence[InventoryEntry]) -> list[dict[str, Any]]:
-    """Return the addresses of the drained instances and of the canary, for each service that has rules."""
-    by_service = grouped((entry.registration.service, entry.registration) for entry in entries)
+    """Return the drained instances, the canary and the calls that fail, for each service that has rules."""
+    by_service = grouped((entry.registration.service, entry) for entry in entries)
     found: list[dict[str, Any]] = []
     for name, table in rules.services.items():
+        own = by_service.get(name, ())
+        instances = [entry.registration for entry in own]
         canary = table.canary
-        selected = [
-            each.endpoint.address for each in by_service.get(name, ()) if canary and selects(canary, each)
-        ]
-        found.append({"service": name, "drained": sorted(_drained(table)), "canary": selected})
+        dry_run = DryRun(name, table, own)
+        calls = samples([table], [*filter(dry_run.routing.excludes, dry_run.live)])
+        found.append(
+            {
+                "service": name,
+                "drained": sorted(_drained(table)),
+                "canary": [each.endpoint.address for each in instances if canary and selects(canary, each)],
+                "fails_calls": bool(dry_run.live) and any(map(dry_run.failing_share, calls)),
+                "failing_share": dry_run.failing_share(CallSample()),
+            }
+        )
     return found
 
 

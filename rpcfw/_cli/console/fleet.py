@@ -173,7 +173,9 @@ class Fleet(LiveInventory):
         warnings: dict[RuleKey, str] = {}
         for name, table in rules.services.items():
             warnings.update(routing_warnings(name, table, by_service.get(name, ()), include_tagged_calls))
-        return warnings | {rule: f"it matches nothing: {why}" for rule, why in found.items()}
+        for rule, why in found.items():
+            warnings[rule] = "; ".join(filter(None, [f"it matches nothing: {why}", warnings.get(rule)]))
+        return warnings
 
     def summary(self, entries: Sequence[InventoryEntry]) -> dict[str, Any]:
         """Update the timelines. Return the services with their instances and methods, and the calls between them."""

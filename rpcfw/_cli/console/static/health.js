@@ -14,7 +14,8 @@ const TONES = {
   unknown: "muted",
 };
 
-/** Add the effects of the rules to a new state: `canary` to each service, `isCanary` and `status` to each instance. */
+/** Add the effects of the rules to a new state: `canary`, `failsCalls` and `failingShare` to each service, and
+ * `isCanary` and `status` to each instance. */
 export function applyRoles(state) {
   const roles = new Map(state.roles.map((one) => [one.service, one]));
   for (const service of state.services) {
@@ -23,6 +24,8 @@ export function applyRoles(state) {
     const canaries = new Set(own?.canary);
     const rule = own && current(state, { target: service.name, kind: "canary" });
     service.canary = rule && JSON.parse(rule.value);
+    service.failsCalls = own?.fails_calls;
+    service.failingShare = own?.failing_share;
     for (const one of service.instances) {
       one.isCanary = canaries.has(one.address);
       one.status = one.health.toLowerCase().replace("_", " ");
@@ -58,19 +61,21 @@ export function errorTone(rate) {
   return errorShare(rate) >= WARN_ERRORS ? "warn" : null;
 }
 
-/** Summarize a service or a version. It is only "good" if all instances serve, none is gone, and errors are rare. */
-export function healthOf({ instances, gone, rate: serverRate, callerRate }) {
+/** Summarize a service or a version. It is only "good" if all instances serve, none is gone, errors are rare, and no
+ * rule fails calls. Such calls reach no server, so the statistics may lack them. */
+export function healthOf({ instances, gone, rate: serverRate, callerRate, failsCalls, failingShare }) {
   const rate = errorShare(callerRate) > errorShare(serverRate) ? callerRate : serverRate;
   const groups = Map.groupBy([...instances, ...gone], (one) => one.status);
   const serving = groups.get("serving")?.length ?? 0;
   const isUnknown = groups.size === 1 && groups.has("unknown");
   groups.delete("serving");
   const problems = [...groups].map(([status, group]) => `${number(group.length)} ${status}`);
+  if (failsCalls) problems.unshift("rules fail calls");
   if (errorTone(rate)) problems.unshift(`${percent(errorShare(rate))} errors`);
 
   let tone = problems.length ? "warn" : "good";
   if (isUnknown) tone = "muted";
-  else if (!serving || errorTone(rate) === "bad") tone = "bad";
+  else if (!serving || errorTone(rate) === "bad" || failingShare >= BAD_ERRORS) tone = "bad";
   const count = instances.length ? `${number(serving)} of ${number(instances.length)} serving` : "down: no instances";
   const isDown = !isUnknown && !instances.some((one) => one.health === "SERVING");
   return { tone, count, problems, isDown };
