@@ -16,7 +16,7 @@ from rpcfw._cli.console.effects import new_dangers, roles, uncapped_canary_warni
 from rpcfw._cli.console.fleet import Fleet
 from rpcfw._cli.console.forms import arguments_of, documentation
 from rpcfw._cli.console.rules import RuleSources
-from rpcfw._cli.console.shares import ShareTable, compare_shares
+from rpcfw._cli.console.shares import ShareTable, balancer_change, compare_shares
 from rpcfw._cli.console.timeline import Timeline
 from rpcfw._cli.output import describe_error, say, to_json
 from rpcfw._cli.targets import retry_if_replicated
@@ -103,7 +103,7 @@ class Console:
         return [{"source": name, **msgspec.structs.asdict(change)} for name, change in changes]
 
     async def preview(self, target: str, kind: str, key: str | None, value: str) -> dict[str, Any]:
-        """Validate a rule without saving it, and return its stored form, the instances' shares and a warning."""
+        """Validate a rule without saving it, and return its stored form, the instances' shares and warnings."""
         with _rejecting_input():
             # This method requires no token, so it limits the input that it parses.
             if len(target) + len(kind) + len(key or "") > _MAX_NAME_CHARS or len(value) > _MAX_SHOWN_CHARS:
@@ -114,11 +114,13 @@ class Console:
             after = self._rules.after(rule, parse_json(value))
         shares: list[ShareTable] = []
         if kind not in METHOD_RULES:
-            shares = compare_shares(rule[0], before, after, self._entries)
+            rates = self._fleet.call_rates(rule[0], self._entries)
+            shares = compare_shares(rule[0], before, after, self._entries, rates)
         return {
             "rule": rule,
             "value": to_json(stored),
             "shares": [dataclasses.asdict(table) for table in shares],
+            "balancer": balancer_change(rule[0], before, after, self._entries),
             "warning": "; ".join(self._warnings(rule, before, after)),
         }
 

@@ -177,6 +177,15 @@ class Fleet(LiveInventory):
             warnings[rule] = "; ".join(filter(None, [f"it matches nothing: {why}", warnings.get(rule)]))
         return warnings
 
+    def call_rates(self, service: str, entries: Sequence[InventoryEntry]) -> dict[str, float]:
+        """Return the calls per second of a service by address, for the instances that have statistics."""
+        rates = _ServiceRates(service)
+        addresses = [
+            each.registration.endpoint.address for each in entries if each.registration.service == service
+        ]
+        windows = self._statistics.windows
+        return {each: rates.add("", windows[each]).calls for each in addresses if windows.get(each)}
+
     def summary(self, entries: Sequence[InventoryEntry]) -> dict[str, Any]:
         """Update the timelines. Return the services with their instances and methods, and the calls between them."""
         now = asyncio.get_running_loop().time()

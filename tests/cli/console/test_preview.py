@@ -262,7 +262,7 @@ def registrations(*urls):
 
 def shares_of(listed, rules):
     entries = [InventoryEntry(each, SERVING) for each in listed]
-    return compare_shares(SERVICE, Rules(), Rules(services={SERVICE: rules}), entries)
+    return compare_shares(SERVICE, Rules(), Rules(services={SERVICE: rules}), entries, {})
 
 
 @pytest.mark.slow_cases

@@ -118,7 +118,8 @@ function control([name, label, type], initial) {
 }
 
 /** Return a table of the preview: each instance's share of one kind of call, now and after saving. */
-function sharesTable({ calls, rows, omitted }, instances) {
+function sharesTable({ calls, rows, omitted, is_measured }, instances) {
+  const hasAfter = rows[0].after != null;
   function row({ address, before, after }) {
     const instance = instances.find((one) => one.address === address);
     const name = address ? [h("code", {}, address), " ", h("span.muted", {}, instance?.version)] : "Calls that fail";
@@ -127,11 +128,16 @@ function sharesTable({ calls, rows, omitted }, instances) {
       {},
       h("td", {}, name),
       h("td.number", {}, percent(before)),
-      h("td.number", {}, h(before === after ? "span" : "strong", {}, percent(after))),
+      hasAfter && h("td.number", {}, h(percent(before) === percent(after) ? "span" : "strong", {}, percent(after))),
     );
   }
-  const headings = [h("th", {}, "Instance"), h("th.number", {}, "Before"), h("th.number", {}, "After")];
-  const footer = h("td.muted", { colspan: 3 }, `and ${number(omitted)} more, whose shares change no more than these`);
+  const headings = [
+    h("th", {}, "Instance"),
+    h("th.number", {}, is_measured ? "Before (measured)" : "Before (estimated)"),
+    hasAfter && h("th.number", {}, "After (estimated)"),
+  ];
+  const rest = `and ${number(omitted)} more${hasAfter ? ", whose shares change no more than these" : ""}`;
+  const footer = h("td.muted", { colspan: 3 }, rest);
   return h(
     "table",
     {},
@@ -182,11 +188,12 @@ export function rulesPanel(service) {
     [...fields.querySelectorAll("input:not([type=checkbox]), [name=value], textarea")].every((one) => !one.value);
   const loadPreview = refreshing(
     "preview",
-    ({ rule: [target, kind, key], shares, warning }, sent) => {
+    ({ rule: [target, kind, key], shares, balancer, warning }, sent) => {
       spellings.set(nameOf(sent), { target, kind, key });
       patch(
         preview,
         shares.map((one) => sharesTable(one, instancesOf(target))),
+        h("p.notice.warn", {}, balancer),
         h("p.notice.warn", {}, warning),
       );
     },
