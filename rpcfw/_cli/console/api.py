@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from typing import Any
 
@@ -37,6 +38,7 @@ _UPDATE_S = 0.3
 _TIMEOUT_S = 10.0
 _MAX_SHOWN_CHARS = 100_000
 _MAX_NAME_CHARS = 1000
+_MAX_EDITS = 100
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -46,6 +48,17 @@ class ConsoleCredentials:
     admin_token: Callable[[], str] = lambda: ""
     metadata: Mapping[str, str] = dataclasses.field(default_factory=dict[str, str], repr=False)
     transports: Mapping[str, Transport] | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Edit:
+    """A finished edit. The page chooses the `ticket`, with which it asks for the edit's outcome."""
+
+    ticket: str
+    rule: RuleKey
+    before: Rules
+    value: Any
+    source_warning: str
 
 
 @rpcfw.service("Console")
@@ -65,6 +78,7 @@ class Console:
         }
         self._changed = Notifier()
         self._editing = asyncio.Lock()  # concurrent edits would time out while competing for the history
+        self._edits: deque[_Edit] = deque(maxlen=_MAX_EDITS)
 
     @rpcfw.local
     async def follow_fleet(self) -> None:
@@ -170,7 +184,14 @@ class Console:
         return new_dangers(rule[0], self._rules.combined.rules, after, self._entries, is_from_form)
 
     async def edit(
-        self, target: str, kind: str, key: str | None, value: str | None, expected: str = "", author: str = ""
+        self,
+        target: str,
+        kind: str,
+        key: str | None,
+        value: str | None,
+        expected: str = "",
+        author: str = "",
+        ticket: str = "",
     ) -> str | None:
         """Set a traffic rule to a value in JSON, or remove the rule if `value` is None. Return a warning, if any.
 
@@ -186,16 +207,23 @@ class Console:
                 before = self._rules.combined.rules
                 warning = await self._require_sources().edit(rule, new, old, author)
         action = "removed" if value is None else f"set to {value:.500}"
-        return self._edited(rule, before, f"{author}: {action}", warning)
+        return self._edited(ticket, rule, before, f"{author}: {action}", warning)
 
-    async def undo(self, source: str, id: int, author: str = "") -> str | None:
+    async def undo(self, source: str, id: int, author: str = "", ticket: str = "") -> str | None:
         """Undo a change in the history of a source. Return a warning, if any."""
         await self.unlock()
         with _rejecting_input():
             async with self._editing:
                 before = self._rules.combined.rules
                 rule = await self._require_sources().undo(source, id, _signed(author))
-        return self._edited(rule, before, f"{_signed(author)}: undid change {id}")
+        return self._edited(ticket, rule, before, f"{_signed(author)}: undid change {id}")
+
+    async def outcome(self, ticket: str) -> str | None:
+        """Return the warnings that still apply to a recent edit or undo, or None if its rule has changed since."""
+        for edit in self._edits:
+            if edit.ticket == ticket and edit.value == self._rules.value(edit.rule):
+                return self._current_warning(edit)
+        return None
 
     def _require_sources(self) -> RuleSources:
         if not self._rules.sources:
@@ -209,11 +237,18 @@ class Console:
         stored = normalized(rule, parse_json(value), self._require_sources().last_source)
         return next(iter(stored.values()), None)
 
-    def _edited(self, rule: RuleKey, before: Rules, action: str, warning: str = "") -> str | None:
+    def _edited(
+        self, ticket: str, rule: RuleKey, before: Rules, action: str, warning: str = ""
+    ) -> str | None:
         say(f"{action} ({' '.join(filter(None, rule))})")
         self._publish()
-        effects = self._warnings(rule, before, self._rules.combined.rules)
-        return "; ".join(filter(None, [warning, *effects])) or None
+        edit = _Edit(ticket, rule, before, self._rules.value(rule), warning)
+        self._edits.append(edit)
+        return self._current_warning(edit) or None
+
+    def _current_warning(self, edit: _Edit) -> str:
+        effects = self._warnings(edit.rule, edit.before, self._rules.combined.rules)
+        return "; ".join(filter(None, [edit.source_warning, *effects]))
 
     def _warnings(self, rule: RuleKey, before: Rules, after: Rules) -> list[str]:
         """Return the warnings about a change of one rule."""

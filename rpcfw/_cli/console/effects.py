@@ -206,7 +206,8 @@ def uncapped_canary_warning(
         for each in instances
         if selects(old.canary, each) and not (new.canary and selects(new.canary, each))
     ]
-    uncapped = [address for address in left_canary if not old.disabled.get(address)]
+    drained = _drained(new)
+    uncapped = [address for address in left_canary if address not in drained]
     if not uncapped:
         return ""
     if len(uncapped) > 5:

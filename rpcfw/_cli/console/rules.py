@@ -101,6 +101,10 @@ class RuleSources:
             for at, (target, kind, key), value in self._recent_changes
         ]
 
+    def value(self, rule: RuleKey) -> Any:
+        """Return the value of a rule in effect, or None if it is not set."""
+        return self._values.get(rule)
+
     def after(self, rule: RuleKey, value: Any) -> Rules:
         """Return the rules that `edit` would put into effect. A `value` of `...` removes the rule."""
         written = {name: dict(self._written.get(name, {})) for name in self.sources}

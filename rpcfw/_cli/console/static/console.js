@@ -2,6 +2,7 @@
 
 import { session, setToken, unlock } from "./api.js";
 import { h, patch, serviceUrl } from "./dom.js";
+import { outcome } from "./edits.js";
 import { graphView } from "./graph.js";
 import { applyCallers, applyRoles } from "./health.js";
 import { methodsView } from "./methods.js";
@@ -41,7 +42,7 @@ function show() {
     history.replaceState(null, "", "#/");
   }
   if (!state) return;
-  patch($("#outcome"));
+  outcome.clear();
   $("#confirm").close();
   leaving?.abort();
   leaving = new AbortController();
@@ -61,6 +62,7 @@ function refresh() {
   patch($("#problem"), state.problem && `The list may be incomplete or out of date: ${state.problem}`);
   patch($("#lock"), !state.writable ? "Read-only" : session.token ? "Lock" : "Unlock");
   Object.assign($("#lock"), { hidden: false, disabled: !state.writable });
+  outcome.update();
   update(state);
 }
 
@@ -111,7 +113,10 @@ $("dialog form").onsubmit = (event) => {
   localStorage.author = $("[name=author]").value.trim();
   unlock($("dialog input").value.trim()).then(() => $("dialog").close(), askForToken);
 };
-addEventListener("token", refresh);
+addEventListener("token", () => {
+  outcome.clear(); // it may be an error about the previous token
+  refresh();
+});
 addEventListener("hashchange", () => {
   show();
   $("main").focus({ preventScroll: true });

@@ -1,6 +1,6 @@
 // The buttons that change traffic rules. Every edit names the value that it replaces, and a dangerous one asks first.
 
-import { lockReason, request } from "./api.js";
+import { lockReason, refreshing, request } from "./api.js";
 import { h, patch } from "./dom.js";
 
 const DEFAULT_WEIGHT = 100;
@@ -34,14 +34,41 @@ export function describe(value) {
   return Object.entries(value).map(describePart).join(" · ");
 }
 
-export function edit({ target, kind, key }, value, old) {
-  return request("edit", { target, kind, key, value, expected: old?.value ?? "null", author: localStorage.author });
+/** Send an edit or an undo. Return its warning, and the ticket with which to ask for its later outcome. */
+async function send(method, body) {
+  const ticket = crypto.getRandomValues(new Uint32Array(2)).join();
+  return { ticket, warning: await request(method, { ...body, ticket, author: localStorage.author }) };
 }
+
+export const edit = ({ target, kind, key }, value, old) =>
+  send("edit", { target, kind, key, value, expected: old?.value ?? "null" });
+
+/** Return a line for the outcome of an edit. Each `update` removes the warnings that no longer apply, and empties the
+ * line if the rule has changed again. */
+export function outcomeLine(node, tag) {
+  let latest;
+  function show(tone, text) {
+    latest = null;
+    patch(node, text && h(`${tag}.${tone}`, {}, text));
+  }
+  function showDone(done, { ticket, warning }) {
+    if (warning) show("warn", `${done}, but ${warning}`);
+    else show("good", done);
+    latest = { done, ticket };
+  }
+  const load = refreshing("outcome", (warning, { ticket }) => {
+    if (ticket !== latest?.ticket) return;
+    if (warning === null) show();
+    else showDone(latest.done, { ticket, warning });
+  });
+  return { show, showDone, clear: () => show(), update: () => latest && load({ ticket: latest.ticket }) };
+}
+
+export const outcome = outcomeLine(document.querySelector("#outcome"), "strong");
 
 const dangersOf = ({ target, kind, key }, value, is_from_form = false) =>
   request("dangers", { target, kind, key, value, is_from_form });
 export const isRepeatedClick = (event) => event.detail > 1;
-const show = (tone, text) => patch(document.querySelector("#outcome"), h(`strong.${tone}`, {}, text));
 
 /** Return a button that requires the admin token, and shows the error if `run` fails. */
 export function action(state, label, run, selector = "button") {
@@ -51,17 +78,15 @@ export function action(state, label, run, selector = "button") {
     try {
       await run();
     } catch (error) {
-      show("bad", error.message);
+      outcome.show("bad", `${label} failed: ${error.message}`);
     }
   }
   return h(selector, { disabled: Boolean(title), title, onclick }, label);
 }
 
 async function report(done, saving) {
-  show("muted", "Saving…");
-  const warning = await saving;
-  if (warning) show("warn", `${done}, but ${warning}`);
-  else show("good", done);
+  outcome.show("muted", "Saving…");
+  outcome.showDone(done, await saving);
 }
 
 /** Ask whether to go ahead. Cancel has the focus, so that pressing Enter twice changes nothing. */
@@ -138,5 +163,5 @@ export async function undo({ source, id, previous, ...rule }) {
   const dangers = await dangersOf(rule, previous == null ? null : JSON.stringify(previous));
   const what = `the change of ${nameOf(rule)}`;
   if (dangers.length && !(await confirmed("Undo", what, dangers))) return;
-  await report(`Undid ${what}`, request("undo", { source, id, author: localStorage.author }));
+  await report(`Undid ${what}`, send("undo", { source, id }));
 }

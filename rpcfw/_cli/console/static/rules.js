@@ -1,6 +1,6 @@
 // The traffic rules, their history, and the form that sets one.
 
-import { lockReason, refreshing, request } from "./api.js";
+import { lockReason, refreshing, request, session } from "./api.js";
 import { badge, empty, field, h, number, patch, percent, table } from "./dom.js";
 import {
   action,
@@ -13,6 +13,8 @@ import {
   maySave,
   nameOf,
   NO_SOURCE,
+  outcome,
+  outcomeLine,
   remove,
   rollBackButton,
   rulesOf,
@@ -152,7 +154,9 @@ function sharesTable({ calls, rows, omitted, is_measured }, instances) {
 export function rulesPanel(service) {
   let state;
   let controls;
+  let token;
   let replaced;
+  let isEdited; // whether the user has changed the form since submitting it
   const problem = h("p.notice.bad");
   const help = h("p.muted");
   const fields = h("div.fields");
@@ -161,6 +165,7 @@ export function rulesPanel(service) {
   const notice = h("span.muted");
   const failure = h("p.notice.bad", { role: "alert" });
   const status = h("span", { role: "status" });
+  const saved = outcomeLine(status, "span");
   const onclick = (event) => !isRepeatedClick(event); // returning false keeps the form from being submitted
   const save = h("button.primary", { onclick }, "Save rule");
   const targets = h("datalist", { id: "targets" });
@@ -203,10 +208,15 @@ export function rulesPanel(service) {
   function showInvalid(error) {
     patch(preview, h("p.notice.muted", {}, error.message));
   }
+  function onEdit() {
+    isEdited = true;
+    failure.textContent = "";
+    if (!save.ariaBusy) saved.clear();
+    update(state);
+  }
   function rebase() {
     replaced = current(state, chosen());
-    failure.textContent = status.textContent = "";
-    update(state);
+    onEdit();
   }
   function choose(name, value) {
     kind.value = name;
@@ -233,22 +243,29 @@ export function rulesPanel(service) {
     event.preventDefault();
     if (save.ariaBusy) return;
     save.ariaBusy = "true"; // disabling the button would take the focus from it
-    status.textContent = failure.textContent = "";
+    isEdited = false;
+    failure.textContent = "";
+    saved.show("muted", "Saving…");
     try {
       const rule = chosen();
       const value = entered();
       const expected = replaced;
-      if (!(await maySave("Save", rule, value))) return;
+      if (!(await maySave("Save", rule, value))) return saved.clear();
       // The next edit must expect the stored value, which has lowercase metadata names and full URLs.
       const previewing = request("preview", { ...rule, value }).catch(() => ({ value }));
-      const [warning, stored] = await Promise.all([edit(rule, value, expected), previewing]);
+      const [result, stored] = await Promise.all([edit(rule, value, expected), previewing]);
       if (nameOf(rule) === nameOf(chosen())) replaced = { value: stored.value };
-      patch(status, h(warning ? "span.warn" : "span.good", {}, warning ? `Saved, but ${warning}` : "Saved"));
-      update(state);
+      if (isEdited || !form.isConnected) {
+        saved.clear();
+        outcome.showDone(`Set ${nameOf(rule)} to ${describe(JSON.parse(value))}`, result);
+      } else saved.showDone("Saved", result);
     } catch (error) {
-      failure.textContent = error.message;
+      saved.clear();
+      failure.textContent = `Save failed: ${error.message}`;
+      if (!form.isConnected) outcome.show("bad", failure.textContent);
     } finally {
       save.ariaBusy = null;
+      update(state);
     }
   }
   const [list, setRows] = table(
@@ -287,9 +304,11 @@ export function rulesPanel(service) {
     if (isBlank() && !form.contains(document.activeElement)) replaced = now;
     const [was, is] = [replaced, now].map((rule) => describe(JSON.parse(rule?.value ?? "null")));
     const words = (text) => text.split(/,? /).sort().join(); // the order of keys does not matter
+    // While the form is saving, the change may be its own.
+    const hasConflict = !save.ariaBusy && (failure.textContent.includes("has changed") || words(was) !== words(is));
     patch(
       conflict,
-      (failure.textContent.includes("has changed") || words(was) !== words(is)) && [
+      hasConflict && [
         `This rule has changed. It is now: ${is} `,
         h(
           "button",
@@ -305,6 +324,9 @@ export function rulesPanel(service) {
       ],
     );
     save.disabled = Boolean(lockReason(state));
+    if (token !== session.token) failure.textContent = ""; // it may be about the previous token
+    token = session.token;
+    saved.update();
     patch(notice, lockReason(state) || `Saves to ${state.rules.source}${now ? ` and replaces: ${is}` : ""}`);
     patch(problem, state.rules.problem);
     patch(
@@ -334,10 +356,7 @@ export function rulesPanel(service) {
   }
   choose("canary");
   list.prepend(problem);
-  fields.oninput = () => {
-    status.textContent = "";
-    update(state);
-  };
+  fields.oninput = onEdit;
   const form = h(
     "form.card.padded",
     { onsubmit },
