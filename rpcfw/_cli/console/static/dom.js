@@ -19,8 +19,10 @@ export function h(selector, attributes = {}, ...children) {
   return node;
 }
 
-/** Make the children of `parent` equal to `wanted`. Nodes are reused, which preserves focus and selected text. */
+/** Make the children of `parent` equal to `wanted`. Nodes are reused, which preserves focus and selected text.
+ * If the focused node has to go, the focus moves to the nearest ancestor with a `tabindex`. */
 export function patch(parent, ...wanted) {
+  const hadFocus = parent.contains(document.activeElement);
   const nodes = [...h("div", {}, ...wanted).childNodes];
   const keys = new Set(nodes.map((node) => node.dataset?.key));
   for (const old of [...parent.children]) if (old.dataset.key && !keys.has(old.dataset.key)) old.remove();
@@ -40,6 +42,7 @@ export function patch(parent, ...wanted) {
     }
   });
   while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
+  if (hadFocus && !parent.contains(document.activeElement)) parent.closest("[tabindex]")?.focus({ preventScroll: true });
 }
 
 /** Wrap an update so that the row under the pointer stays there when the tables above it grow. */
@@ -76,6 +79,14 @@ export function table(title, columns, keyOf, textOf = keyOf) {
     page = to;
     draw();
   };
+  function pageButton(text, to, isDisabled) {
+    function onclick({ target }) {
+      turn(to);
+      target.scrollIntoView({ block: "nearest" }); // pages differ in length
+    }
+    // `disabled` would take the focus from the button. `draw` keeps the page within its limits.
+    return h("button", { "aria-disabled": `${isDisabled}`, onclick }, text);
+  }
   const label = `Filter ${title.toLowerCase()}`;
   const filter = h("input", { type: "search", placeholder: "Filter", "aria-label": label, oninput: () => turn(0) });
   function sortBy(column) {
@@ -130,7 +141,7 @@ export function table(title, columns, keyOf, textOf = keyOf) {
           h(
             "tbody",
             {},
-            shown.map((row) => h("tr", { "data-key": keyOf(row) }, cells(row))),
+            shown.map((row) => h("tr", { "data-key": keyOf(row), tabindex: -1 }, cells(row))),
           ),
         ),
       ),
@@ -138,13 +149,13 @@ export function table(title, columns, keyOf, textOf = keyOf) {
         h(
           "div.row",
           {},
-          h("button", { disabled: !page, onclick: () => turn(page - 1) }, "Previous"),
-          h("button", { disabled: first + PAGE_ROWS >= found.length, onclick: () => turn(page + 1) }, "Next"),
+          pageButton("Previous", page - 1, !page),
+          pageButton("Next", page + 1, first + PAGE_ROWS >= found.length),
           h("span.muted", {}, `${number(first + 1)}–${number(first + shown.length)} of ${number(found.length)}`),
         ),
     );
   }
-  const node = h("section.stack", {}, h("div.row", {}, h("h2", {}, title), filter), body);
+  const node = h("section.stack", { tabindex: -1 }, h("div.row", {}, h("h2", {}, title), filter), body);
   return [
     node,
     (newRows, ifEmpty) => {

@@ -401,7 +401,7 @@ export function historyView() {
       ["Actions", (one) => action(state, "Undo", () => undo(one)), "number"],
     ],
     (one) => `${one.source} ${one.id}`,
-    (one) => `${one.author} ${nameOf(one)}`,
+    (one) => `${one.author} ${nameOf(one)} ${describe(one.value)} was ${describe(one.previous)} ${one.source}`,
   );
   const load = refreshing("history", (changes) =>
     setRows(changes, state.rules ? "No changes have been recorded." : NO_SOURCE),

@@ -120,16 +120,17 @@ export function servicesView() {
 // The tables of a service's page. `page` has the service's name, the latest state, and the service in that state.
 
 function instancesTable(page) {
-  function weightCell({ address, weight }) {
-    const rule = current(page.state, { target: page.name, kind: "weight", key: address });
-    return [number(weight), rule && h("small.warn", {}, `rule: ${rule.value}`)];
+  const weightRule = (one) => current(page.state, { target: page.name, kind: "weight", key: one.address });
+  const weightOf = (one) => Number(weightRule(one)?.value ?? one.weight);
+  function weightCell(one) {
+    return [number(weightOf(one)), weightRule(one) && h("small.warn", {}, `registered: ${number(one.weight)}`)];
   }
   const columns = [
     ["Address", (one) => h("code", {}, one.address), null, (one) => one.address],
     ["Health", (one) => [statusBadge(one), h("small.muted", {}, one.reason.slice(0, 200))], null, statusText],
     ["Version", (one) => [one.version, one.isCanary && [" ", canaryBadge(page.service)]], null, (one) => one.version],
     ["Labels", (one) => labelsOf(one).map((label) => badge("muted", label)), null, (one) => labelsOf(one).join()],
-    ["Weight", weightCell, "number", (one) => one.weight],
+    ["Weight", weightCell, "number", weightOf],
     ...RATE_COLUMNS,
     ["Actions", (one) => drainButton(page.state, page.name, one), "number"],
   ];
@@ -196,7 +197,7 @@ function callersTable(page) {
 
 export function instancesView(name) {
   const page = { name };
-  const health = h("div.row.health");
+  const health = h("div.row.health", { tabindex: -1 });
   const hints = h("p.notice.muted");
   const rules = rulesPanel(name);
   const [charts, setCharts] = chartsPanel();
