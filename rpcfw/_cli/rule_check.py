@@ -9,14 +9,17 @@ from collections.abc import Sequence
 from typing import Any
 
 from rpcfw._cli.access import Access
+from rpcfw._cli.call.inventory import UNKNOWN, InventoryEntry
+from rpcfw._cli.console.effects import routing_warnings
 from rpcfw._cli.output import CommandError, describe_error, say
 from rpcfw._cli.targets import TargetServers, first_snapshot
 from rpcfw._core.endpoint import Endpoint, without_password
 from rpcfw._core.text.addresses import as_url
 from rpcfw.config.keys import select
 from rpcfw.config.options import ClientTable
+from rpcfw.config.rules.layers import combine
 from rpcfw.config.rules.matching import unmatched
-from rpcfw.config.rules.model import Rules
+from rpcfw.config.rules.model import Rules, TargetRules
 from rpcfw.config.snapshot import ConfigSnapshot
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.registration import Registration
@@ -39,7 +42,8 @@ def warn_of_unmatched(
     if urls:
         checked = {"rpcfw": {"rules": {"services": services}}} if services else document
         rules = ConfigSnapshot(Rules, "rpcfw.rules", [("", checked)], {}).value
-        for warning in asyncio.run(_check(rules, urls)):
+        in_effect = combine([("", document), ("", checked)]).rules
+        for warning in asyncio.run(_check(rules, in_effect, urls)):
             say(f"warning: {warning}")
 
 
@@ -52,8 +56,8 @@ def _service_of(target: str) -> str:
     return re.sub(f"{leading_slash}|{slash_and_method}|{class_and_method}", r"\g<class_name>", target)
 
 
-async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
-    """Return a warning for each rule that matches nothing, or for each server or registry that cannot be queried."""
+async def _check(rules: Rules, in_effect: Rules, urls: Sequence[str]) -> list[str]:
+    """Return warnings about the `rules` and their services, or about the URLs that cannot be queried."""
     instances: dict[str, list[Registration]] = {}
     methods: dict[str, set[str]] = {}
 
@@ -103,8 +107,25 @@ async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
         for each in (table.canary, *table.route.values())
         if each and each.version
     ]
+    effects = [
+        effect
+        for name, table in in_effect.services.items()
+        if name in rules.services
+        for effect in _routing_effects(name, table, instances.get(name, ()))
+    ]
     # `rule` is a tuple of a rule's target, kind and optional key, which together name the rule.
-    return unchecked + [
+    matching_nothing = [
         f"{' '.join(filter(None, rule))} matches nothing: {reason}"
         for rule, reason in unmatched(rules, instances, methods).items()
     ]
+    return unchecked + matching_nothing + effects
+
+
+def _routing_effects(name: str, table: TargetRules, instances: Sequence[Registration]) -> list[str]:
+    """Return warnings if the rules of a service leave calls without an instance."""
+    uses_versions = any(each and each.version for each in (table.canary, *table.route.values()))
+    if uses_versions and not all(each.version for each in instances):
+        return []
+    entries = [InventoryEntry(each, UNKNOWN) for each in instances]
+    effects = {effect for _, effect in routing_warnings(name, table, entries, include_tagged_calls=False)}
+    return [f"{name}: {effect} (instances checked: {len(instances)})" for effect in sorted(effects)]

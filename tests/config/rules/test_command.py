@@ -170,14 +170,36 @@ async def test_rules_that_match_nothing_are_reported(path, way, monkeypatch):
             ("shop.Stok retries 1", "did you mean shop.Stock?"),
             ("shop.Stock/tak retries 1", "no such method"),
             (f"shop.Stock disabled true --for {address.replace('tcp', 'tls')}", "the address tls://"),
+            (f"shop.Stock weight 5 --for {address}", ""),
             ("shop.Stock canary percent=1 labels.tag=x", "the label tag=x"),
-            (f"shop.Stock disabled true --for {address}", ""),
+            (f"shop.Stock disabled true --for {address}", "so calls fail"),
         ):
             result = await asyncio.to_thread(rules, "set", path, f"{line} {option}")
             assert (result.exit_code, result.stderr.count("warning")) == (0, bool(reason))
             assert reason in result.stderr
         result = await asyncio.to_thread(rules, "show", path, f"--json {option}")
-        assert (len(json.loads(result.stdout)), result.stderr.count("matches nothing")) == (5, 4)
+        assert (len(json.loads(result.stdout)), result.stderr.count("matches nothing")) == (6, 4)
+
+
+async def test_a_rollback_that_leaves_no_instance_is_reported(path, monkeypatch):
+    monkeypatch.setattr(rule_check, "TIMEOUT_S", 30)
+    async with rpcfw.serve(Warehouse("a")) as old, rpcfw.serve(Warehouse("b")) as new:
+        stable = old.endpoint.address
+        (listing := path.with_name("list.toml")).write_text(
+            f'[services]\n"shop.Stock" = ["{stable}", "{new.endpoint.address}?tag=new"]\n'
+        )
+        for line, warning in (
+            ("canary percent=100 labels.tag=new force=true", ""),
+            (f"disabled true --for {stable}", ""),
+            ("canary percent=0 labels.tag=new", "so calls fall back"),
+            ("canary percent=0 labels.tag=new force=true", "so calls fail"),
+            (f"disabled false --for {stable}", ""),
+            # This registry has no versions, so the effect is unknown.
+            ("canary percent=50 version=2 force=true", "cannot check the version"),
+        ):
+            result = await asyncio.to_thread(rules, "set", path, f"shop.Stock {line} -e file://{listing}")
+            assert (result.exit_code, result.stderr.count("warning")) == (0, bool(warning))
+            assert warning in result.stderr
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "etcd", "redis", "rpcfw", "typo"])
