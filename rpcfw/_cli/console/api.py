@@ -183,7 +183,7 @@ class Console:
                 after = self._require_sources().after(rule, _new_value(value))
         return new_dangers(rule[0], self._rules.combined.rules, after, self._entries, is_from_form)
 
-    async def edit(
+    async def edit(  # noqa: PLR0913  # the fields of the request
         self,
         target: str,
         kind: str,

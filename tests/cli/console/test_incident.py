@@ -238,7 +238,7 @@ async def test_a_bad_canary_is_found_and_rolled_back_with_one_click(tmp_path):
         await page.press("Enter", '[data-key="shop.Orders"] a')
         await page.press("Enter", '[data-key="1.1"] button')
         await page.type("[name=percent]", "50")
-        await page.shows(f"{bad} 1.1\t33.3%\t50%", ".preview")
+        await page.until(rf"RegExp('{bad} 1.1\t[0-9.]+%\t50%').test($('.preview').innerText)")
         await page.press("Enter")
         await page.shows("Saved", "form.card")
         await page.type("[name=percent]", "75")

@@ -42,7 +42,8 @@ export function patch(parent, ...wanted) {
     }
   });
   while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
-  if (hadFocus && !parent.contains(document.activeElement)) parent.closest("[tabindex]")?.focus({ preventScroll: true });
+  const hasLostFocus = hadFocus && !parent.contains(document.activeElement);
+  if (hasLostFocus) parent.closest("[tabindex]")?.focus({ preventScroll: true });
 }
 
 /** Wrap an update so that the row under the pointer stays there when the tables above it grow. */

@@ -135,8 +135,8 @@ function sharesTable({ calls, rows, omitted, is_measured }, instances) {
   }
   const headings = [
     h("th", {}, "Instance"),
-    h("th.number", {}, is_measured ? "Before (measured)" : "Before (estimated)"),
-    hasAfter && h("th.number", {}, "After (estimated)"),
+    h("th.number", {}, "Before ", h("small", {}, is_measured ? "(measured)" : "(estimated)")),
+    hasAfter && h("th.number", {}, "After ", h("small", {}, "(estimated)")),
   ];
   const rest = `and ${number(omitted)} more${hasAfter ? ", whose shares change no more than these" : ""}`;
   const footer = h("td.muted", { colspan: 3 }, rest);
@@ -245,6 +245,7 @@ export function rulesPanel(service) {
     save.ariaBusy = "true"; // disabling the button would take the focus from it
     isEdited = false;
     failure.textContent = "";
+    outcome.clear();
     saved.show("muted", "Saving…");
     try {
       const rule = chosen();
