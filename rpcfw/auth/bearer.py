@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 import math
@@ -60,8 +61,8 @@ class BearerToken:
     Concurrent calls share one refresh, and keep using the old token while it is valid. If the function still fails
     after several attempts, calls fail with UNAVAILABLE without being sent.
 
-    If the server rejects the token, the function is called again and unary calls are retried with the new token. Calls
-    that already have ``authorization`` metadata are sent unchanged.
+    After a call fails with UNAUTHENTICATED, the function is called again. A unary call is retried with the new token if
+    the server reports that it did not run. Calls that already have ``authorization`` metadata are sent unchanged.
 
     Anyone who can read the connection can reuse the token, so connect over ``tls://``.
 
@@ -85,7 +86,8 @@ class BearerToken:
         self._token_metadata = b""
         self._token_text = ""
         self._renew_at = self._expires_at = -math.inf
-        self._replaced_at = -math.inf
+        self._discarded_at = -math.inf
+        self._needs_replacement = False
         self._source: Refreshed[str | Token] | None = None
         self._file: FollowedFile[str] | None = None
         if isinstance(token, Path):
@@ -126,15 +128,19 @@ class BearerToken:
                 result = await handler(self._with_token(call))
                 if call.method.kind.streams_out:
                     return through(
-                        result, lambda items: WatchedItems(items, functools.partial(self._stream_ended, sent))
+                        result, lambda items: WatchedItems(items, functools.partial(self._discard, sent))
                     )
                 return result
             except RpcError as error:
-                if not _is_token_rejection(error):
+                self._discard(sent, error)
+                may_retry = (
+                    _is_unauthenticated(error) and error.executed is False and call.method.kind is _UNARY
+                )
+                if not may_retry:
                     raise
-                # The token is replaced after any kind of call, but only a unary call is retried.
-                has_new_token = await self._replace(call, sent)
-                if not has_new_token or call.method.kind is not _UNARY:
+                if self._token_text == sent:
+                    await self._replace(call)
+                if self._token_text == sent:
                     raise
             return await handler(self._with_token(call))
 
@@ -158,40 +164,34 @@ class BearerToken:
         now = wall_clock()
         if now >= self._expires_at:
             await self._source.wait(call)
+        elif self._needs_replacement:
+            # A method can raise UNAUTHENTICATED for its own reasons, so the old token is better than none.
+            with contextlib.suppress(RpcError):
+                await self._replace(call)
         elif now >= self._renew_at:
             self._renew_at = now + _REPLACE_INTERVAL_S  # delay the next attempt in case this one fails
             self._source.begin()
 
-    async def _replace(self, call: Call, rejected: str) -> bool:
-        """Try to replace a bearer token that the server rejected.
-
-        Returns True if a new token is available.
-        """
-        now = asyncio.get_running_loop().time()
-        if self._token_text != rejected:  # another call has already replaced it
-            return True
-        if now - self._replaced_at >= _REPLACE_INTERVAL_S:
-            self._replaced_at = now
-            if self._file is not None:
-                self._file.force_check()
-                self._read(self._file)
-            elif self._source is not None:
-                await self._source.wait(call)
-        elif self._source is not None and self._source.is_fetching:
-            await self._source.wait(call)  # another rejected call is already fetching a token
-        return self._token_text != rejected
-
-    def _stream_ended(self, sent: str, error: BaseException | None) -> None:
-        """Handle the end of a streaming call. If the server rejected the token, the next call fetches a new one."""
-        if not _is_token_rejection(error):
+    def _discard(self, sent: str, error: BaseException | None) -> None:
+        """Make the next call look for a new token, if a call with the current one has failed with UNAUTHENTICATED."""
+        if not _is_unauthenticated(error) or self._token_text != sent:
             return
         now = asyncio.get_running_loop().time()
-        if self._token_text == sent and now - self._replaced_at >= _REPLACE_INTERVAL_S:
-            self._replaced_at = now
-            # Mark the token as expired for `_ensure_token`.
-            self._expires_at = -math.inf
+        if now - self._discarded_at >= _REPLACE_INTERVAL_S:
+            self._discarded_at = now
+            self._needs_replacement = True
             if self._file is not None:
                 self._file.force_check()
+
+    async def _replace(self, call: Call) -> None:
+        """Wait for the replacement of a discarded token. Raises RpcError if it cannot be fetched."""
+        if self._file is not None:
+            self._read(self._file)
+        elif self._source is not None and (self._needs_replacement or self._source.is_fetching):
+            try:
+                await self._source.wait(call)
+            finally:
+                self._needs_replacement = False
 
     def _read(self, file: FollowedFile[str]) -> None:
         if self._token_text:  # after the first read, an invalid file leaves the previous token in use
@@ -219,6 +219,7 @@ class BearerToken:
         if not value or not value.isprintable():
             raise ValueError("the token must be a single, non-empty line of text; for a file, pass its Path")
         self._token_text = value
+        self._needs_replacement = False
         self._token_metadata = pack_metadata({"authorization": f"Bearer {self._token_text}"})
         self._expires_at = expires_at
         self._renew_at = (
@@ -262,6 +263,5 @@ def _lifetime_s(token: Token, now: float) -> float:
     return lifetime_s
 
 
-def _is_token_rejection(error: BaseException | None) -> bool:
-    """Return whether the server has rejected the credentials before running the method, so that a retry is safe."""
-    return isinstance(error, RpcError) and error.code is Code.UNAUTHENTICATED and error.executed is False
+def _is_unauthenticated(error: BaseException | None) -> bool:
+    return isinstance(error, RpcError) and error.code is Code.UNAUTHENTICATED

@@ -6,7 +6,7 @@ import json
 import logging
 import math
 from base64 import urlsafe_b64encode
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
@@ -208,6 +208,73 @@ async def test_concurrent_calls_with_a_rejected_token_are_all_retried_with_the_n
     send = BearerToken(issuer)(server)
     assert await asyncio.gather(*(send(rpcfw.Call(METHOD, ())) for _ in range(5))) == ["2"] * 5
     assert issuer.count == 2
+
+
+class UnsureServer(Server):
+    """Rejects tokens as a grpcio server does, which does not say whether the method has run."""
+
+    async def __call__(self, call: rpcfw.Call) -> Any:
+        try:
+            return await super().__call__(call)
+        except rpcfw.RpcError:
+            error = rpcfw.RpcError(rpcfw.Code.UNAUTHENTICATED, "revoked", executed=None)
+        if not call.method.kind.streams_out:
+            raise error
+
+        async def items() -> AsyncIterator[str]:
+            yield "first"
+            raise error
+
+        return items()
+
+
+async def fail_once(send: Callable[[rpcfw.Call], Any], method: str) -> None:
+    async def run() -> None:
+        async for _ in await send(rpcfw.Call(rpcfw.spec_of(Orders).methods[method], ())):
+            pass
+
+    with pytest.raises(rpcfw.RpcError, match="revoked"):
+        await run()
+
+
+@pytest.mark.parametrize("method", ["get", "watch"])
+@virtual_time
+async def test_a_call_that_may_have_run_is_not_retried_but_its_token_is_replaced(method: str):
+    dated()
+    issuer, server = Issuer(), UnsureServer("1", "2")
+    send = BearerToken(issuer)(server)
+    for _ in range(3):
+        await fail_once(send, method)
+    assert server.seen == ["1", "2", "2"]
+    await asyncio.sleep(11)
+    await fail_once(send, method)
+    assert await asyncio.gather(send(call()), send(call())) == ["3", "3"]
+
+
+@pytest.mark.parametrize("method", ["get", "watch"])
+@virtual_time
+async def test_a_rejected_token_stays_in_use_if_no_other_can_be_fetched(
+    method: str, caplog: pytest.LogCaptureFixture
+):
+    dated()
+    issuer, server = Issuer(), UnsureServer("1")
+    send = BearerToken(issuer)(server)
+    await fail_once(send, method)
+    server.wrong.clear()  # the method raised the error for a reason of its own
+    issuer.fails = 100
+    assert [await send(call()) for _ in range(3)] == ["1"] * 3
+    assert caplog.text.count("could not be fetched") == 3
+
+
+async def test_a_token_file_is_read_again_after_a_call_that_may_have_run(tmp_path: Path):
+    path, server = tmp_path / "token", UnsureServer()
+    path.write_text("old\n")
+    send = BearerToken(path)(server)
+    assert [await send(call()) for _ in range(2)] == ["old", "old"]
+    path.write_text("renewed\n")
+    server.wrong.add("old")
+    await fail_once(send, "get")
+    assert await send(call()) == "renewed"
 
 
 async def test_a_rejected_stream_makes_the_next_stream_use_a_new_token():
