@@ -147,8 +147,9 @@ def _python_codec(
     def decode(data: bytes) -> Any:
         try:
             return read(parse(data))
-        except Exception as error:
-            raise _decoding_error(descriptor, error) from None
+        except Exception:
+            # The slower path names an invalid field, and tells a rejection by `__post_init__` from a crash.
+            return decode_plain(data)
 
     return encode, decode
 

@@ -153,7 +153,7 @@ def test_a_list_without_rules_is_not_walked_for_those_of_its_neighbours():
 
 def test_a_rule_that_cannot_be_applied_is_reported():
     assert refusal(Annotated[int, pydantic.Field(min_length=3)], 5).startswith(
-        "the value: a constraint in the type annotation cannot be applied"
+        "the value: a validator failed with TypeError: Unable to apply constraint 'min_length'"
     )
     with pytest.raises(
         TypeError, match=r"failed to build a validator for the constraints of .*: .*regex parse error"

@@ -215,7 +215,7 @@ def test_a_value_that_protobuf_cannot_carry_is_rejected(declared, value, problem
         (Line, {}, "value: a required value is missing"),
         (Color, {}, "value: a required value is missing"),
         (Color, {"value": 9}, "9 is not a value of Color"),
-        (uuid.UUID, {"value": "x"}, "value: Invalid UUID"),
+        (uuid.UUID, {"value": "x"}, "value: invalid UUID: 'x'"),
         (datetime.datetime, {"value": {"seconds": 2**60}}, "value"),
         (int | str, {"value": {}}, "not a member of the union"),
     ],

@@ -21,6 +21,10 @@ class MessageError(ValueError):
         super().__init__(text)
         self.summary = summary or text
 
+    def without_value(self) -> MessageError:
+        """Return a copy of this error that does not show the value."""
+        return MessageError(self.summary)
+
 
 class MessageTooLarge(MessageError):
     """Raised for a message that would use too much memory when decoded."""
@@ -33,32 +37,42 @@ class PlacedError(MessageError):
         problem: A description of the problem.
         found: A suffix for the message that shows the value.
         path: The path to the part, made of steps such as ``.name`` and ``[3]``.
+        failure: The exception of a validator that has crashed. Copies of the error keep it.
     """
 
-    def __init__(self, problem: str, found: str = "", path: str = "") -> None:
+    def __init__(
+        self, problem: str, found: str = "", path: str = "", failure: Exception | None = None
+    ) -> None:
         summary = f"{path.removeprefix('.') or 'the value'}: {problem}"
         super().__init__(summary + found, summary)
         self._parts = problem, found, path
+        self.failure = failure
 
     def within(self, step: str) -> PlacedError:
         """Return a copy of this error with `step` prepended to its path."""
         problem, found, path = self._parts
-        return PlacedError(problem, found, step + path)
+        return PlacedError(problem, found, step + path, self.failure)
 
     def after(self, count: int) -> PlacedError:
         """Return a copy of this error with `count` added to the first index of its path, for a slice of a list."""
         problem, found, path = self._parts
-        return PlacedError(problem, found, re.sub(r"^\[(\d+)", lambda at: f"[{int(at[1]) + count}", path))
+        path = re.sub(r"^\[(\d+)", lambda at: f"[{int(at[1]) + count}", path)
+        return PlacedError(problem, found, path, self.failure)
 
     def with_advice(self, advice: str) -> PlacedError:
         """Return a copy of this error whose message ends with `advice`. Its summary stays the same."""
         problem, found, path = self._parts
-        return PlacedError(problem, f"{found}; {advice}", path)
+        return PlacedError(problem, f"{found}; {advice}", path, self.failure)
 
     def without_value(self) -> PlacedError:
         """Return a copy of this error that does not show the value."""
         problem, _, path = self._parts
-        return PlacedError(problem, "", path)
+        return PlacedError(problem, "", path, self.failure)
+
+
+def crash(failure: Exception) -> PlacedError:
+    """Return the error for a validator that has crashed. Its summary omits the text, which may be internal."""
+    return PlacedError(f"a validator failed with {type(failure).__name__}", f": {failure}", failure=failure)
 
 
 def mismatch(expected: str, value: object) -> PlacedError:

@@ -19,7 +19,7 @@ from typing import Annotated, Any, Protocol
 
 import msgspec
 
-from rpcfw._core.codec.common.errors import PlacedError
+from rpcfw._core.codec.common.errors import PlacedError, crash
 from rpcfw._core.codec.common.functions import Convert, same
 from rpcfw._core.codec.common.marks import without_marks
 from rpcfw._core.codec.common.packing import data_converter
@@ -267,8 +267,6 @@ def _validator(annotation: Any, node: Node, *, allow_inf_nan: bool = True) -> Co
                 raise inner.error.within(steps) from None
             raise PlacedError(problem["msg"], f", got {problem['input']!r:.60}", steps) from None
         except TypeError as error:  # for example, a length constraint on a number
-            raise PlacedError(
-                f"a constraint in the type annotation cannot be applied to this value: {error}"
-            ) from None
+            raise crash(error) from None
 
     return check

@@ -17,6 +17,7 @@ from rpcfw._core.codec.common.errors import (
     MessageError,
     MessageTooLarge,
     PlacedError,
+    crash,
     exclusion_advice,
     shown,
 )
@@ -109,10 +110,9 @@ def explain_decoding(error: Exception, data: Buffer, decode: Convert, node: Node
         values = [_input_of(problem) for problem in problems]
         text = "; ".join(f"{place}, got {value}" for place, value in zip(places, values, strict=True))
         return MessageError(text, "; ".join(places))
-    unexplained = MessageError(f"failed to decode the message: {_without_path(error)}")
-    if not isinstance(error, ValueError | ArithmeticError | msgspec.MsgspecError):
-        unexplained.failure = error  # a validator has crashed instead of rejecting its input
-    return unexplained
+    if isinstance(error, ValueError | ArithmeticError | msgspec.MsgspecError):
+        return MessageError(f"failed to decode the message: {_without_path(error)}")
+    return crash(error)
 
 
 def with_exclusion_advice(error: MessageError, node: Node) -> MessageError:
@@ -207,6 +207,8 @@ def explain_conversion(
 
 def _placed(error: MessageError) -> PlacedError:
     """Split the message of an error into its path, its problem and its value."""
+    if isinstance(error, PlacedError):
+        return error
     # `explain_decoding` writes a summary such as "items[3]: expected `int`", and appends the value in `str(error)`.
     path, _, problem = error.summary.removeprefix("failed to decode ").partition(": ")
     if not problem:

@@ -78,11 +78,7 @@ def json_reader(node: Node, explain_overflow: Callable[..., MessageError], *, is
     has_secrets = holds_secrets(node)
 
     def without_secrets(problem: MessageError) -> MessageError:
-        if not has_secrets:
-            return problem
-        without_value = MessageError(problem.summary)
-        without_value.failure = problem.failure
-        return without_value
+        return problem.without_value() if has_secrets else problem
 
     def decode(data: bytes, may_retry: bool = True) -> object:
         # In `coarse`, every digit is "0" and "{" is "[", so simple searches find long numbers and count containers.

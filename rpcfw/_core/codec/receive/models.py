@@ -32,7 +32,7 @@ import msgspec
 
 from rpcfw._core.codec.common.arrays import unpack_array
 from rpcfw._core.codec.common.core_schemas import is_known_to_pydantic, is_strict, nested_schemas, schema_of
-from rpcfw._core.codec.common.errors import PlacedError, shown
+from rpcfw._core.codec.common.errors import PlacedError, crash, shown
 from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
 from rpcfw._core.codec.common.instances import blank
 from rpcfw._core.codec.common.marks import PREFIX, without_marks
@@ -119,6 +119,8 @@ def _hook(
             return reader_for(cls)(data)
         except ValueError as error:
             raise abridged(error) from error.__cause__
+        except TypeError as error:  # msgspec would report it as a rejection, but in pydantic it is a crash
+            raise crash(error) from None
 
     return create
 

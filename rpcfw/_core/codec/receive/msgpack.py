@@ -15,7 +15,6 @@ import msgspec
 
 from rpcfw._core.codec.common.arrays import receiving_arrays
 from rpcfw._core.codec.common.core_schemas import schema_of
-from rpcfw._core.codec.common.errors import MessageError
 from rpcfw._core.codec.common.functions import Buffer, Convert, on_first_use, then
 from rpcfw._core.codec.common.marks import expose_marks, find_mark, without_marks
 from rpcfw._core.codec.common.packing import encode_value
@@ -169,7 +168,10 @@ def _without_values_in_errors(node: Node, decode: Convert) -> Convert:
         try:
             return decode(data)
         except Exception as error:
-            summary = explain_decoding(error, data, decode, node).summary
-        raise MessageError(summary)  # outside of the handler, so that it has no context
+            problem = explain_decoding(error, data, decode, node).without_value()
+        try:
+            raise problem  # outside of the handler, so that it has no context
+        finally:
+            del problem  # its traceback refers to this frame
 
     return decode_quietly
