@@ -70,7 +70,8 @@ class ArgumentsPlan(Plan, frozen=True, eq=False, kw_only=True):
     def reducer(self, finish: Convert, *, reveal: bool) -> Convert:
         """Return a function that removes undeclared fields from the arguments, and returns them by name."""
         by_name = functools.partial(_by_name, self.names)
-        reduce = _reducing(self.names, self.nodes, Reducer(), by_name, then(by_name, finish), reveal)
+        reducer = Reducer(is_request=reveal)
+        reduce = _reducing(self.names, self.nodes, reducer, by_name, then(by_name, finish), reveal)
         return then(reduce, (FOR_REQUEST_DATA if reveal else FOR_DATA).of(*self.nodes))
 
     def conformer(self, *, reveal: bool) -> Convert:

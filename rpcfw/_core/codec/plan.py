@@ -118,14 +118,14 @@ class Plan(msgspec.Struct, frozen=True, eq=False):
         The function returns an exact value unchanged. It reduces any other value, and passes the result to `finish`.
         It raises PlacedError for an invalid value.
         """
-        reduce = _reducing(self.node, Reducer(), same, finish, reveal)
+        reduce = _reducing(self.node, Reducer(is_request=reveal), same, finish, reveal)
         if reveal:
             return then(reduce, FOR_REQUEST_DATA.of(self.node))
         return then(strays_checker(self.node), reduce, FOR_DATA.of(self.node))
 
     def conformer(self, *, reveal: bool) -> Convert:
         """Return a function that turns the dicts, rows and subclasses in a value into their declared classes."""
-        conform = then(Reducer().checker(self.node), narrower(self.node))
+        conform = then(Reducer(is_request=reveal).checker(self.node), narrower(self.node))
         return sending(conform, Reducer(), reveal)
 
     def converter(self, dialect: DataDialect) -> Convert:
@@ -306,7 +306,9 @@ def reducer_for(stored: bool, names_members: bool, *, reveal: bool) -> Reducer:
     if stored:
         return Reducer(Purpose.STORE, names_members)
     is_reply = not reveal  # only requests reveal secrets
-    return Reducer(Purpose.SEND, names_members, converts_numbers=is_reply, rejects_strays=is_reply)
+    return Reducer(
+        Purpose.SEND, names_members, converts_numbers=is_reply, rejects_strays=is_reply, is_request=reveal
+    )
 
 
 def _reducing(node: Node, reducer: Reducer, on_exact: Convert, on_reduced: Convert, reveal: bool) -> Convert:

@@ -67,12 +67,14 @@ def serializing_type(node: Node, *, is_json: bool) -> Node:
     inner = node.inner if is_known_to_pydantic(node.bare) else Any
     # pydantic skips a serializer with `when_used="json"` in Python mode, but rpcfw may use that mode to prepare JSON.
     # `serializers_of` has already selected the serializers for the format, so remove their restriction to JSON mode.
-    always = {"json": "always", "json-unless-none": "unless-none"}
-    notes = [
-        dataclasses.replace(note, when_used=always.get(note.when_used, note.when_used))
-        for note in serializers_of(node, is_json=is_json)
-    ]
+    notes = map(for_all_formats, serializers_of(node, is_json=is_json))
     return node_of(Annotated[(inner, *notes)])
+
+
+def for_all_formats(note: Any) -> object:
+    """Return an item of `Annotated` metadata. If it is a serializer, it loses its restriction to JSON."""
+    always = {"json": "always", "json-unless-none": "unless-none"}.get(getattr(note, "when_used", ""))
+    return dataclasses.replace(note, when_used=always) if always else note
 
 
 def nested_schemas(schema: object) -> Iterator[Schema]:

@@ -54,7 +54,7 @@ from rpcfw._core.codec.send.records import (
     without_excluded,
 )
 from rpcfw._core.codec.send.rows import rows_converter
-from rpcfw._core.codec.send.serializers import serializer_of
+from rpcfw._core.codec.send.serializers import serializer_of, with_masks
 from rpcfw._core.codec.send.stand_ins import given_fields, is_revealing
 from rpcfw._core.codec.send.strays import fields_checker, search_before, strays_checker
 from rpcfw._core.custom_types import ArrayType
@@ -131,12 +131,14 @@ class Reducer(Walker, Policy, msgspec.Struct, frozen=True):
         converts_numbers: Whether numbers are converted to their declared classes; see `numbers`. This stops at an
             instance, because reading each of its fields would slow down every list of results.
         rejects_strays: Whether the parts that need no reduction are searched; see `strays`.
+        is_request: Whether the values are sent as arguments or as the items of a client stream.
     """
 
     purpose: Purpose = Purpose.SEND
     names_members: bool = True
     converts_numbers: bool = False
     rejects_strays: bool = False
+    is_request: bool = False
 
     def may_change(self, node: Node, *, in_model: bool = False) -> bool:
         """Return whether the values of a type must be checked before they are encoded."""
@@ -258,6 +260,8 @@ class Reducer(Walker, Policy, msgspec.Struct, frozen=True):
         is_named = self.names_members and is_untagged(node)
         if has_encoding(node) or (is_encoded(node) and not is_named):  # a named member has its own encoding
             return lambda: _encoder(node)
+        if not (is_storing or self.is_request):
+            node = with_masks(node)
         if serializers_of(node, is_json=False):
             if not is_storing:
                 return lambda: serializer_of(node, self._for_serializers)

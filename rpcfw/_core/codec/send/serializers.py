@@ -6,7 +6,7 @@ that still matches the annotated type is written as that type. Any other object 
 A `Node` is a parsed type annotation, and a *note* is an item of its `Annotated` metadata; see `rpcfw._core.tree`.
 *Marks* identify the fields that are not in `model_fields_set`; see `common.marks`.
 
-A serializer with `when_used="json"` only applies to JSON.
+A serializer with `when_used="json"` only applies to JSON, except to text in a reply; see `with_masks`.
 
 If a `PlainSerializer` returns `model.model_dump()` and its return type is a dict or `TypedDict` with `Base64Bytes`,
 those bytes can be encoded twice, as in pydantic. Return the decoded bytes, or declare the return type as plain
@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
-from rpcfw._core.codec.common.core_schemas import adapter_of, schema_of, serializing_type
+from rpcfw._core.codec.common.core_schemas import adapter_of, for_all_formats, schema_of, serializing_type
 from rpcfw._core.codec.common.dumping import dump, restore
 from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
 from rpcfw._core.codec.common.marks import as_marked_key, as_text_key
@@ -41,6 +41,7 @@ from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree import Custom, Model, Node, Reach, Record, node_of
 from rpcfw._core.tree.built_ins import SCALARS, items_of
 from rpcfw._core.tree.traits import (
+    constrained_class,
     has_encoding,
     has_input_validator_note,
     holds_encoded,
@@ -93,6 +94,17 @@ def serializer_of(node: Node, writers: Writers | None = None, *, parse: Convert 
     if inner.cls in _CONVERTED or issubclass(inner.cls, enum.Enum):
         return lambda value: write(value if isinstance(value, inner.cls) else instance_maker(inner)(value))
     return then(narrower(inner), write)
+
+
+def with_masks(node: Node) -> Node:
+    """Return a type as it is written in a reply, where a serializer on a `str` runs in every format.
+
+    Text needs no other form in JSON, so such a serializer usually hides the value.
+    """
+    if not serializers_of(node):
+        return node
+    is_text = all(str in (member.cls, constrained_class(member)) for member in node.members)
+    return node.bare.annotated([*map(for_all_formats, node.notes)]) if is_text else node
 
 
 def _has_bytes(node: Node) -> bool:

@@ -18,7 +18,7 @@ from rpcfw._core.codec.common.functions import Convert, same, then
 from rpcfw._core.codec.common.marks import with_prefixes
 from rpcfw._core.codec.send.exact import ATTRIBUTES, ITEMS, VALUES, AnyScalarRules, Rule, is_exact, never
 from rpcfw._core.codec.send.msgpack import Reducer
-from rpcfw._core.codec.send.stand_ins import revealing
+from rpcfw._core.codec.send.stand_ins import is_revealing, revealing
 from rpcfw._core.codec.send.undeclared import (
     collection_base,
     fill_on_first_use,
@@ -128,7 +128,7 @@ def _pydantic_bases(cls: type) -> list[Node]:
 
 def _dump_dataclass(value: Any) -> object:
     """Return the fields of a pydantic dataclass for msgpack, as if its class were declared."""
-    return _dumper_of(pydantic_class_of(type(value)))(value)
+    return _dumper_of(pydantic_class_of(type(value)), is_request=is_revealing())(value)
 
 
 @per_class
@@ -147,9 +147,9 @@ def pydantic_class_of(cls: type) -> Any:
 
 
 @per_class
-def _dumper_of(cls: Any) -> Convert:
+def _dumper_of(cls: Any, *, is_request: bool) -> Convert:
     try:
-        return Reducer(names_members=False).always(node_of(cls))
+        return Reducer(names_members=False, is_request=is_request).always(node_of(cls))
     except TypeError, UnresolvedAnnotation:  # the class cannot be a declared type
         mode = "json" if _has_json_serializer(cls.__pydantic_core_schema__) else "python"
         return functools.partial(dump, cls.__pydantic_serializer__, mode=mode)
