@@ -226,8 +226,10 @@ SCALED = ("rows: AsyncIterator[int])", "rows: AsyncIterator[int], scale: int | N
 OPTIONAL_ROWS = ("AsyncIterator[int]", "AsyncIterator[int | None]")
 
 
-async def test_a_message_without_an_item_fails_the_stream(version):
+async def test_a_message_without_an_item_fails_the_stream(version, monkeypatch):
     old, new = version("old", SCALED), version("new", SCALED, OPTIONAL_ROWS)
+    await assert_load_is_refused("grpc", old, new, "the type of LoadRequest.rows")
+    monkeypatch.setattr(versions.VersionCheck, "applies_to", lambda spec: False)  # as for other clients
     for caller, callee in [(old, new), (new, old)]:
         async with connected("grpc", callee.Bank()) as client:
             with pytest.raises(RpcError, match="message after the first has no item in 'rows'") as caught:

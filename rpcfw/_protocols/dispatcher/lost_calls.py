@@ -24,7 +24,7 @@ _REASONS = {
 def version_reason(error: RpcError) -> str:
     """Describe the rejection of a request by the check between versions. Return "" for any other rejection."""
     if error.code is Code.FAILED_PRECONDITION:
-        return parameter_reason(error) or "a field or an enum member has another number in its client"
+        return parameter_reason(error) or "a field or an enum member differs in its client's version"
     return ""
 
 

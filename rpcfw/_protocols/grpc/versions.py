@@ -27,7 +27,7 @@ from rpcfw._core.interface.versions.outline import (
 from rpcfw._protocols.http.exchange import Headers
 from rpcfw._protocols.protobuf.descriptors import is_defined_by_proto, is_locked
 from rpcfw._protocols.protobuf.method import CustomCodec, ProtoMethod
-from rpcfw._protocols.protobuf.numbering import digest_of_rest, moved_entry, numbering_of
+from rpcfw._protocols.protobuf.numbering import Numbering, difference_from, numbering_of
 from rpcfw.errors import Code, RpcError
 
 HEADER: Final = "rpcfw-interface"
@@ -37,6 +37,8 @@ _ENCODED_HEADER: Final = HEADER.encode()
 _MAX_PART_CHARS: Final = 1500
 """The longest numbering and list of enum members. Many servers and proxies limit all headers together to 8 KiB."""
 _MAX_HEADER_CHARS: Final = 8192
+_BEFORE_CODES: Final = ",."
+"""The codes of the types are the last entry among the enum members, where a server that lacks them ignores them."""
 _FIRST_MESSAGE: Final = "0"
 """In place of a field number, this says that a client stream starts with a message for the other arguments."""
 
@@ -98,13 +100,13 @@ class VersionCheck:
 @functools.lru_cache(maxsize=4096)
 def _description(codec: ProtoMethod) -> str:
     """Return the parts of the header that are the same for all calls of a method."""
-    numbering = "" if is_locked(codec.spec) else numbering_of(codec)
-    listed = _shortened(numbering)
-    if listed != numbering:
-        listed += f"+{digest_of_rest(numbering, listed)}"
     values = outline_of((), codec.spec.enum_members).members
     members = ",".join(":".join([key, *map(str, own)]) for key, own in values.items())
-    return f"{digest(codec.path)}/{listed}/{_shortened(members)}"
+    if is_locked(codec.spec):
+        return f"{digest(codec.path)}//{_shortened(members)}"
+    numbering = numbering_of(codec)
+    names, codes = numbering.cut(_shortened(numbering.names))
+    return f"{digest(codec.path)}/{names}/{_shortened(members)}{_BEFORE_CODES}{codes}"
 
 
 def _shortened(part: str) -> str:
@@ -137,14 +139,12 @@ def _verdict(codec: ProtoMethod, header: str) -> Verdict:
     if path != digest(codec.path) or type(codec) is not ProtoMethod:
         return Verdict()
     spec = codec.spec
+    members, _, codes = members.partition(_BEFORE_CODES)
     if key := moved_member(spec.enum_members, _parse_members(members)):
         return Verdict(error=lambda: moved_member_error(spec.path, key, "the server"))
-    listed, _, rest = numbering.partition("+")
-    if entry := moved_entry(codec, listed, is_locked=is_locked(spec)):
-        return Verdict(error=lambda: _moved_entry_error(spec, entry))
-    # A digest cannot tell a moved field from an added one, so a lock file is trusted instead.
-    if rest and not is_locked(spec) and rest != digest_of_rest(numbering_of(codec), listed):
-        return Verdict(error=lambda: _moved_entry_error(spec, "a field after about the first 250"))
+    if problem := difference_from(codec, Numbering(numbering, codes)):
+        message = f"{spec.path}: {problem}"
+        return Verdict(error=lambda: RpcError(Code.FAILED_PRECONDITION, message, executed=False))
     known = [str(field.number) for field in codec.descriptor.input_type.fields]
     trailers = [(TRAILER, ",".join(known))] if scope == "once" else []
     for argument in filter(None, arguments.split(",")):
@@ -168,11 +168,3 @@ def _first_message_error(spec: MethodSpec, stream: str) -> RpcError:
         "arguments as an item; upgrade the server first, or remove those parameters from the client"
     )
     return RpcError(Code.FAILED_PRECONDITION, message, {UNKNOWN_ARGUMENT: stream}, executed=False)
-
-
-def _moved_entry_error(spec: MethodSpec, entry: str) -> RpcError:
-    message = (
-        f"{spec.path}: the client and the server do not agree on the protobuf number of {entry}; create a lock file "
-        "from the older version with `rpcfw gen MODULE --lang proto -o protos`, and update it in the newer one"
-    )
-    return RpcError(Code.FAILED_PRECONDITION, message, executed=False)

@@ -68,6 +68,7 @@ class ProtoFileBuilder:
         file: The descriptor.
         comments: The docstrings of services, messages, enums and methods (``Service.Method``), by protobuf name.
         errors: The full message names of the declared errors.
+        required: The fields that have no default, as ``Message.field``.
         imported: The files of the ``_pb2`` classes that the services use, by name. Each follows its imports.
         redefined: The imported file that also defines a service, by the service's name.
     """
@@ -78,6 +79,7 @@ class ProtoFileBuilder:
         self.file = FileDescriptorProto(name=name, package=parts[0][0] or None, syntax="proto3")
         self.comments: dict[str, str] = {}
         self.errors: dict[type[Exception], str] = {}
+        self.required: set[str] = set()
         self.imported: dict[str, FileDescriptorProto] = {}
         self.redefined: dict[str, str] = {}
         self._prefix = f".{self.file.package}." if self.file.package else "."
@@ -142,9 +144,14 @@ class ProtoFileBuilder:
         # If the only parameter is a ``_pb2`` class, that class is the request. Otherwise, each parameter is a field.
         request = self._forms.request(method) or parameters
         result = self._forms.result(method)
+        input_type = self._type(request, f"{method.path} request", f"{name}Request")
+        output_type = self._type(result, f"{method.path} response", f"{name}Response")
+        if not result.name and any(member.is_nullable for member in result.members):
+            # A version that returns nothing satisfies this one.
+            self.required.discard(f"{output_type.removeprefix(self._prefix)}.value")
         return {
-            "input_type": self._type(request, f"{method.path} request", f"{name}Request"),
-            "output_type": self._type(result, f"{method.path} response", f"{name}Response"),
+            "input_type": input_type,
+            "output_type": output_type,
             # None leaves a flag out of the descriptor, whereas False would be stored.
             "client_streaming": method.kind.streams_in or None,
             "server_streaming": method.kind.streams_out or None,
@@ -231,6 +238,8 @@ class ProtoFileBuilder:
                 )
             entries.append(f"{self._field(message, member, key)} {member.name}")
             field = message.field[-1]
+            if member.is_required:
+                self.required.add(f"{name}.{member.name}")
             if form.kind == "union":
                 field.oneof_index = 0
             elif member.needs_presence:
