@@ -148,6 +148,10 @@ async def test_a_field_can_gain_or_lose_its_default(field):
         assert [each.count for each in seen] == [0, 0]
 
 
+async def test_a_result_can_allow_none_before_its_callers_do():
+    assert await call("grpc", shop(result=int), shop(result=int | None, reply=5)) == (0, 5)
+
+
 def wide(last: type) -> type:
     return row(*[(f"extra_{n}", int) for n in range(400)], ("last", last))
 

@@ -50,7 +50,7 @@ _on_settings = ClientSession.on_settings
 
 
 def _on_settings_of_proxy(session: ClientSession, max_streams: int, max_header_bytes: int) -> None:
-    session.checks_versions = False
+    session.allows_pings = False
     session.may_be_proxy = True
     _on_settings(session, max_streams, max_header_bytes)
 
