@@ -189,6 +189,8 @@ async def test_only_the_text_of_a_rejection_reaches_the_caller(caller, kind, err
     shown = f"a validator failed with {ERRORS[error].__name__}" if caller in OWN else "could not be validated"
     assert shown in answer
     assert [record.levelno for record in caplog.records] == [logging.ERROR]
+    assert TEXT in caplog.text
+    assert "in look_up" in caplog.text
 
 
 @pytest.mark.parametrize("caller", OWN | GRPCIO)

@@ -9,11 +9,10 @@ An error can have a `PublicView`: a less revealing message for "the public", mea
 from __future__ import annotations
 
 import asyncio
-import logging
 import traceback
 from typing import TypeGuard
 
-from rpcfw._core.codec import MessageError, MessageTooLarge
+from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.msgpack import is_sent_as_it_is
 from rpcfw._core.failures.details import DOWNSTREAM, UNDECLARED, WAITED
@@ -154,23 +153,6 @@ def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) 
     )
     message = f"{codec.path} raised {type(error).__name__}: {problem.summary}"
     return internal(RpcError(Code.INTERNAL, message), is_logged=True)
-
-
-def decoding_error(error: RpcError, cause: Exception) -> RpcError:
-    """Return the error for a request that cannot be decoded, given the default error and the decoder's exception.
-
-    The public view omits how to raise a limit, and why a validator has crashed. An ``HTTPException`` keeps its status.
-    """
-    if isinstance(cause, MessageTooLarge):
-        message = "decoding the message would use too much memory; send less data at a time, or use a stream"
-        return with_view(error, PublicView(message, logging.INFO))
-    if not isinstance(cause, MessageError) or cause.failure is None:
-        return error
-    # `failure` is the exception from a validator. `translated` returns a new error for an `HTTPException`.
-    chosen = translated(cause.failure)
-    if isinstance(chosen, RpcError) and chosen is not cause.failure:
-        return chosen
-    return with_view(error, PublicView("the message could not be validated", logging.ERROR))
 
 
 def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:
