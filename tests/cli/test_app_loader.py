@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import importlib.machinery
 import py_compile
+import re
 import sys
+import types
 from pathlib import Path
 
 import pytest
@@ -83,7 +86,7 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def served(target: str) -> list[str]:
     """Return the classes of the served objects, with details that distinguish instances."""
-    async with opened(load(target)) as found:
+    async with load_to_serve(target, float) as found:
         assert isinstance(found.served, list)
         return [f"{type(thing).__name__}{getattr(thing, 'count', '')}" for thing in found.served]
 
@@ -122,7 +125,7 @@ async def test_without_an_object_name_the_concrete_service_classes_are_served(tm
 
 
 def without_server(path: Path) -> str:
-    return path.read_text().replace("server =", "server = lambda:")
+    return path.read_text().replace("server =", "# server =")
 
 
 GUARDED = """
@@ -158,191 +161,102 @@ async def test_the_server_of_a_module_is_served(
 
 
 @pytest.mark.parametrize(
-    ("ending", "place"),
+    ("ending", "reason"),
     [
+        ("if __name__ == '__main__':\n    company.launch(Mine)", "has a __main__ block"),
+        ("if __name__ in ('__main__', '__mp_main__'):\n    company.launch(Mine)", "has a __main__ block"),
+        ("def main():\n    rpcfw.serve(Mine(), listen='tls://127.0.0.1:0?cert=my.pem')", "mentions `serve`"),
+        ("class App:\n    def run(self):\n        rpcfw.serve(Mine(), **options())", "mentions `serve`"),
+        ("def main():\n    from company import serve as start\n    start(Mine())", "mentions `serve`"),
         (
-            "def main():\n    return rpcfw.serve(Mine(), middleware=[check])",
-            "middleware (line 12, in main())",
+            "def create():\n    return rpcfw.Server(Mine(), listen=[], middleware=[check])",
+            "mentions `Server`",
         ),
-        (
-            "async def main():\n    from rpcfw import serve\n    serve(middleware=[check])",
-            "middleware (line 13, in main())",
-        ),
-        (
-            "if __name__ == '__main__':\n    rpcfw.Server(middleware=[check])",
-            "middleware (line 12, at its top level)",
-        ),
-        (
-            "OPTIONS = {'middleware': [check]}\ndef main():\n    rpcfw.serve(**OPTIONS)",
-            "middleware (line 13, in main())",
-        ),
-        ("def main():\n    rpcfw.serve(Mine(), lifespan=check)", "lifespan (line 12, in main())"),
-        (
-            "mine = Mine()\ndef main():\n    rpcfw.http.asgi(mine, middleware=[check])",
-            "middleware (line 13, in main())",
-        ),
-        ("services = [Mine()]\nmiddleware = [check]", "middleware (the list 'middleware')"),
+        ("import rpcfw.http\napp = rpcfw.http.asgi(Mine(), middleware=[check])", "mentions `asgi`"),
     ],
 )
-async def test_a_class_is_not_served_silently_without_the_middleware_of_its_module(
-    tmp_path: Path, ending: str, place: str, capsys: pytest.CaptureFixture[str]
+async def test_the_classes_of_a_program_are_only_served_by_name(
+    tmp_path: Path, ending: str, reason: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "guarded.py").write_text(GUARDED + ending)
     with pytest.raises(CommandError) as caught:
-        load("guarded.py")
-    assert f"`rpcfw run guarded.py` would ignore the {place} configured in guarded.py" in str(caught.value)
-    async with load_to_serve("guarded.py:Mine", float):
-        pass
-    warning = f"warning: guarded.py:Mine is served without the {place} of guarded.py\n"
-    assert capsys.readouterr().err == (warning if "middleware" in place else "")
-
-
-@pytest.mark.parametrize(
-    "ending",
-    [
-        "def main():\n    return rpcfw.serve(Mine(), middleware=[], lifespan=None)",
-        "def ask():\n    return rpcfw.connect('tcp://127.0.0.1:1', middleware=[check])",
-        "middleware = [check]\ndef ask():\n    rpcfw.connect('tcp://127.0.0.1:1', middleware=middleware)",
-        "from rpcfw import middleware",
-    ],
-)
-async def test_middleware_of_clients_keeps_no_class_from_being_served(tmp_path: Path, ending: str) -> None:
-    (tmp_path / "guarded.py").write_text(GUARDED + ending)
-    assert await served("guarded.py") == ["Mine"]
-
-
-@pytest.mark.parametrize(
-    ("statement", "called"),
-    [
-        ("protected(Mine())", "protected()"),
-        ("protected(service=Mine())", "protected()"),
-        ("protected([Mine()])", "protected()"),
-        ("common.serve(Mine())", "common.serve()"),
-        ("from common import serve; serve(Mine())", "serve()"),
-        ("rpcfw.http.asgi(Mine())", "rpcfw.http.asgi()"),
-        ("rpcfw.serve(Mine(), **options())", "rpcfw.serve(**...)"),
-    ],
-)
-async def test_a_class_that_other_code_may_protect_is_only_served_by_name(
-    tmp_path: Path, statement: str, called: str
-) -> None:
-    (tmp_path / "guarded.py").write_text(f"{GUARDED}def main():\n    {statement}")
-    with pytest.raises(CommandError) as caught:
-        load("guarded.py")
-    assert f"such as a Login, because line 12 passes Mine() to {called}. " in str(caught.value)
-    assert str(caught.value).endswith("use guarded.py:Mine")
+        await served("guarded.py")
+    assert str(caught.value).startswith(f"guarded.py {reason}, ")
+    assert re.search(r"`server = rpcfw.serve.*without .* middleware.*guarded.py:Mine$", str(caught.value))
     assert await served("guarded.py:Mine") == ["Mine"]
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    ("addition", "target"),
+    [("server = create()", "guarded.py"), ("", "guarded.py:create")],
+)
+async def test_the_advice_for_a_program_keeps_its_middleware(
+    tmp_path: Path, addition: str, target: str
+) -> None:
+    program = "def create():\n    return rpcfw.serve(Mine(), middleware=[check])\n"
+    (tmp_path / "guarded.py").write_text(f"{GUARDED}{program}{addition}\nif __name__ == '__main__': 1/0")
+    async with load_to_serve(target, float) as found:
+        assert isinstance(found.served, rpcfw.Server)
+        assert found.served.middleware == (sys.modules["guarded"].check,)
 
 
 @pytest.mark.parametrize(
     "ending",
     [
-        "def main():\n    rpcfw.serve(Mine(), listen='mem://mine')",
-        "def main():\n    from rpcfw import serve\n    serve(Mine())",
-        "import rpcfw as rpc\ndef main():\n    rpc.blocking.serve(Mine())",
-        "from rpcfw import blocking\ndef main():\n    blocking.serve(Mine())",
-        "async def main():\n    print(await Mine().one(), client.stub(Mine))",
-        "class Owner:\n    def keep(self):\n        self.kept.append(Mine())",
+        "def ask():\n    return rpcfw.connect('tcp://127.0.0.1:1', middleware=[check]).stub(Mine)",
         "from rpcfw.auth import Login",
-        "mine = Mine()\nmine.limit = 1\ndef main():\n    rpcfw.serve(mine, listen='mem://mine')",
-        "async def main():\n    async with Mine() as mine, rpcfw.serve(mine):\n        print(await mine.one())",
-        "def show(mine):\n    print(mine)\ndef main():\n    mine = Mine()\n    rpcfw.serve(mine)",
-        "def ask():\n    mine = client.stub(Mine)\n    print(mine)\ndef main():\n    mine = Mine()",
-        "mine = Mine()\ndef show(mine):\n    print(mine)",
-        "def create():\n    mine = Mine()\n    return mine\ndef main():\n    rpcfw.serve(create())",
-        "def main():\n    mine = Mine(1) if __doc__ else Mine()\n    rpcfw.serve(mine)",
-        "def main():\n    mine, limit = Mine(), 1\n    rpcfw.serve(mine)",
-        "def main():\n    mine = Mine()\n    mine.other = Mine()\n    rpcfw.serve(mine)",
-        "def main(mine=None):\n    if mine is None:\n        mine = Mine()\n    rpcfw.serve(mine)",
-        "def main():\n    services = {1: Mine()}\n    rpcfw.serve(*services.values())",
-        "def main():\n    services = []\n    services.append(Mine())\n    rpcfw.serve(*services)",
-        "import contextlib\n@contextlib.asynccontextmanager\nasync def create():\n    yield Mine()",
-        "def main():\n    def create():\n        return Mine()\n    rpcfw.serve(create())\nlambda: run(main())",
-        "    async def pop(self) -> int: ...\nasync def main():\n    print(await Mine().pop())",
-        "    @classmethod\n    def version(cls): return 1\ndef main():\n    print(Mine.version())",
-        "    @classmethod\n    def new(cls): return cls()\ndef main():\n    rpcfw.serve(Mine.new())",
+        "import logging\nlogger = logging.getLogger(__name__)",
+        "# Run rpcfw.serve(Mine()) in __main__.\nACTIONS = ['cook', 'serve']",
+        "    async def reserve(self, server: str) -> None:\n        'Reserve a table to serve.'",
     ],
 )
-async def test_a_class_that_no_other_code_receives_is_served(tmp_path: Path, ending: str) -> None:
+async def test_a_module_of_plain_classes_is_served(tmp_path: Path, ending: str) -> None:
     (tmp_path / "guarded.py").write_text(GUARDED + ending)
     assert await served("guarded.py") == ["Mine"]
-
-
-@pytest.mark.parametrize(
-    ("statement", "reason"),
-    [
-        ("mine = Mine(); protected(mine)", "mine to protected()"),
-        ("mine: Mine = Mine(); protected(services=[mine])", "mine to protected()"),
-        ("with Mine() as mine: protected(mine)", "mine to protected()"),
-        ("mine = Mine(); other = mine; protected(other)", "other to protected()"),
-        ("services = [Mine()]; protected(*services)", "services to protected()"),
-        ("app.service = Mine(); protected(app.service)", "app.service to protected()"),
-        ("protected(create())\ndef create():\n    mine = Mine()\n    return mine", "create() to protected()"),
-        ("protected(mine)\nmine = Mine()", "mine to protected()"),
-        ("protected(mine)\nmine = None if __doc__ else Mine()", "mine to protected()"),
-        ("protected({1: mine})\nmine = Mine()", "mine to protected()"),
-        ("protected(mine)\ndef create():\n    global mine\n    mine = Mine()", "mine to protected()"),
-        ("protected(mine)\n    def other():\n        mine = 1\nmine = Mine()", "mine to protected()"),
-        ("def start(): protected(mine)\n    mine = Mine()", "mine to protected()"),
-        ("def start(mine=mine): protected(mine)\n    mine = Mine()", "mine to protected()"),
-        ("services = {1: Mine()}; protected(*services.values())", "services to protected()"),
-        ("services = {1: Mine()}; protected(services[1])", "services to protected()"),
-        ("services = {}; services[1] = Mine(); protected(*services.values())", "services to protected()"),
-        ("services = [Mine()]; protected(services.pop())", "services to protected()"),
-        ("protected(mine or Mine())", "Mine() to protected()"),
-        (
-            "protected(outer())\ndef outer():\n    def new(): return Mine()\n    return new",
-            "outer() to protected()",
-        ),
-        ("services.append(Mine())", "Mine() to services.append()"),
-        ("them = []; them.append(Mine()); rpcfw.serve(*them); protected(*them)", "them to protected()"),
-    ],
-)
-async def test_an_object_that_may_reach_other_code_is_only_served_by_name(
-    tmp_path: Path, statement: str, reason: str
-) -> None:
-    (tmp_path / "guarded.py").write_text(f"{GUARDED}def main():\n    {statement}")
-    with pytest.raises(CommandError) as caught:
-        load("guarded.py")
-    assert f"because line 12 passes {reason}. " in str(caught.value)
-    assert await served("guarded.py:Mine") == ["Mine"]
-
-
-@pytest.mark.parametrize(
-    ("method", "argument"),
-    [
-        ("@classmethod\n    def from_env(cls): return cls()", "Mine.from_env()"),
-        ("@staticmethod\n    def from_env() -> 'Mine': ...", "Mine.from_env()"),
-        ("def _configure(self): return self", "Mine()._configure()"),
-        ("def _configure(self) -> 'Self': ...", "Mine()._configure()._configure()"),
-    ],
-)
-def test_an_object_is_followed_through_a_method_that_returns_it(
-    tmp_path: Path, method: str, argument: str
-) -> None:
-    (tmp_path / "guarded.py").write_text(f"{GUARDED}    {method}\ndef main():\n    protected({argument})")
-    with pytest.raises(CommandError, match=r"passes Mine\S+ to protected"):
-        load("guarded.py")
 
 
 async def test_the_advice_for_several_services_serves_all_of_them(tmp_path: Path) -> None:
-    source = GUARDED + GUARDED.replace("Mine", "Yours") + "def main():\n    protected(Mine(), Yours())\n"
+    source = GUARDED + GUARDED.replace("Mine", "Yours") + "def main():\n    rpcfw.serve(Mine(), Yours())\n"
     (tmp_path / "guarded.py").write_text(source)
     with pytest.raises(CommandError) as caught:
-        load("guarded.py")
+        await served("guarded.py")
     assert str(caught.value).endswith("define `to_serve = [Mine, Yours]` and use guarded.py:to_serve")
     (tmp_path / "advised.py").write_text(f"{source}to_serve = [Mine, Yours]")
     assert await served("advised.py:to_serve") == ["Mine", "Yours"]
 
 
-async def test_a_module_without_source_is_only_served_by_name(tmp_path: Path) -> None:
-    source = tmp_path / "guarded.py"
-    source.write_text(GUARDED)
-    py_compile.compile(str(source), str(source.with_suffix(".pyc")))
-    source.unlink()
-    with pytest.raises(CommandError, match="because it has no source code"):
-        load("guarded")
-    assert await served("guarded:Mine") == ["Mine"]
+async def test_a_module_without_source_follows_the_same_rule(tmp_path: Path) -> None:
+    for name, ending in (("plain", ""), ("guarded", "def main():\n    rpcfw.serve(Mine())")):
+        source = tmp_path / f"{name}.py"
+        source.write_text(GUARDED + ending)
+        py_compile.compile(str(source), str(source.with_suffix(".pyc")))
+        source.unlink()
+    assert await served("plain") == ["Mine"]
+    with pytest.raises(CommandError, match="guarded mentions `serve`"):
+        await served("guarded")
+
+
+async def test_a_module_without_bytecode_is_only_served_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    loader = importlib.machinery.ExtensionFileLoader("native", "native.so")
+    module = types.ModuleType("native")
+    module.__spec__ = importlib.machinery.ModuleSpec("native", loader)
+    module.__file__ = loader.path
+    monkeypatch.setitem(sys.modules, "native", module)
+    exec(GUARDED, vars(module))
+    with pytest.raises(CommandError, match="native has no bytecode to check"):
+        await served("native")
+    assert await served("native:Mine") == ["Mine"]
+
+
+async def test_a_package_with_a_main_module_is_only_served_by_name(tmp_path: Path) -> None:
+    (tmp_path / "package/__init__.py").write_text(GUARDED)
+    assert await served("package") == ["Mine"]
+    (tmp_path / "package/__main__.py").write_text("1/0")
+    importlib.invalidate_caches()
+    with pytest.raises(CommandError, match="package has a __main__ module"):
+        await served("package")
+    assert await served("package:Mine") == ["Mine"]
 
 
 async def test_a_server_that_names_no_port_has_the_usual_one_where_its_module_is_served(
@@ -556,5 +470,5 @@ async def test_a_blocking_server_is_served_with_its_middleware(target, tmp_path)
 
 def test_the_middleware_of_a_blocking_server_in_a_function_is_not_dropped(tmp_path):
     (tmp_path / "till.py").write_text(BLOCKING_MODULE)
-    with pytest.raises(CommandError, match="would ignore the middleware"):
-        load("till.py")
+    with pytest.raises(CommandError, match="mentions `serve`"):
+        load_to_serve("till.py", float)

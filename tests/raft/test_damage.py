@@ -222,6 +222,16 @@ async def test_an_operator_salvages_one_directory(tmp_path):
         assert await client.stub(Tickets).sell() == 2
 
 
+@pytest.mark.slow
+async def test_salvage_finds_the_class_in_a_module_that_also_serves_it(tmp_path):
+    url, data, file = free_url(), tmp_path / "data", tmp_path / "backup"
+    async with raft.serve(Tickets, url, data=data), rpcfw.connect(url) as client:
+        await client.stub(Tickets).sell()
+    await output("raft", "salvage", __name__, file, "--data", data)
+    async with FileStorage(data) as storage:
+        assert file.read_bytes().endswith(await raft.salvage(storage, Tickets()))
+
+
 async def test_salvage_reports_a_replay_with_other_results():
     class Changed(Words):
         def apply(self, command):

@@ -98,10 +98,10 @@ def run(  # noqa: PLR0913  # one parameter per option
     """Serve the services defined in a file or module.
 
     By default, this runs the rpcfw.Server at the top level of the module. If there is
-    none, it serves every service class that the module defines. To choose what to
-    serve, use MODULE:NAME, where NAME is a service class, an instance, a list of these,
-    an rpcfw.Server, or a sync or async function that takes no arguments and returns one
-    of them.
+    none, it serves every service class that the module defines, unless the module has a
+    __main__ block or mentions serve. To choose what to serve, use MODULE:NAME, where
+    NAME is a service class, an instance, a list of these, an rpcfw.Server, or a sync or
+    async function that takes no arguments and returns one of them.
 
     An rpcfw.Server keeps its middleware, limits and endpoints. --listen, --grace, --dev
     and the limits in --config override its settings.
