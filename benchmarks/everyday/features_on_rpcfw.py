@@ -41,7 +41,7 @@ from benchmarks.everyday.orders import (
 from benchmarks.everyday.subject import Caller, Calling, EverydaySubject
 from rpcfw.auth import JwtTokens, Login
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache, around
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, around
 
 TOTAL_S: collections.defaultdict[str, float] = collections.defaultdict(float)
 """The time spent in each method."""
@@ -160,7 +160,7 @@ def _applications() -> dict[Feature, tuple[object, list[rpcfw.Middleware]]]:
         Feature.BATCH: (BatchedOrders(), []),
         Feature.TYPED: (TypedValues(), []),
         Feature.UNTYPED: (UntypedValues(), []),
-        Feature.IDEMPOTENCY: (TypedValues(), [IdempotencyCache()]),
+        Feature.IDEMPOTENCY: (TypedValues(), [IdempotencyCache(store=MemoryIdempotencyStore())]),
         Feature.TOGETHER: (OrdersWithSession(), [time_whole_call, Login(authenticator)]),
     }
 

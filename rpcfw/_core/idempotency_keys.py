@@ -44,6 +44,11 @@ REDIRECTS: Final = ":redirects"
 """For replicated services: present if a follower should redirect the call instead of forwarding it."""
 REPLICATED: Final = "replicated"
 """The schema name of the marker for methods whose calls are deduplicated by every server of the service."""
+STORE_ADVICE: Final = (
+    "use IdempotencyCache(store=RedisIdempotencyStore(url)), or store=MemoryIdempotencyStore() if you run a single "
+    "process and accept that a restart forgets the keys"
+)
+"""The end of each error message about a chosen key that has no store."""
 GENERATED_KEY_BYTES: Final = 16
 _HEX_OF_GENERATED_KEY: Final = re.compile("[0-9a-f]{32}")
 
@@ -125,5 +130,5 @@ def _warn_once(method: MethodSpec) -> None:
 def _why_ignored(method: MethodSpec) -> str:
     reason = "streams do not support keys; use a unary method"
     if method.kind is CallKind.UNARY:
-        reason = "the server has no idempotency cache; pass `middleware=[IdempotencyCache()]` to the server"
+        reason = "the server has no idempotency cache; add `IdempotencyCache(store=...)` to its middleware"
     return f"{method.path}: idempotency keys cannot prevent duplicate calls: {reason}"

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 import rpcfw
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw.auth import JwtTokens, Login, jwks, refreshed
-from rpcfw.middleware import IdempotencyCache
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore
 
 pytestmark = pytest.mark.scenarios
 
@@ -304,7 +304,9 @@ async def test_users_of_two_issuers_with_one_key_set_do_not_share_idempotency_ke
 
     async with Provider() as provider:
         tokens = JwtTokens.of_jwks(f"{provider.url}/keys", issuer=None, audience=None, ca=TRUST)
-        async with rpcfw_memory(Issuers(), middleware=[Login(tokens), IdempotencyCache()]) as client:
+        async with rpcfw_memory(
+            Issuers(), middleware=[Login(tokens), IdempotencyCache(store=MemoryIdempotencyStore())]
+        ) as client:
             for issuer in ("first", "second"):
                 token = jwt.encode(
                     {"sub": "ada", "iss": issuer, "exp": time.time() + 600}, KEYS["ES256"], "ES256"

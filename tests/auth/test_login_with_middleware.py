@@ -11,7 +11,7 @@ import pytest
 import rpcfw
 from rpcfw._core.observers.observer import Side
 from rpcfw.auth import BearerToken, Login
-from rpcfw.middleware import IdempotencyCache, only_for
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, only_for
 from tests.auth.shop import ADA, BOB, Orders, static_login
 
 
@@ -36,7 +36,9 @@ def with_key(client: rpcfw.Client, key: str) -> Cards:
 async def test_a_cached_result_is_only_replayed_to_the_user_who_made_the_call():
     cards = Cards()
     async with (
-        rpcfw.serve(cards, middleware=[static_login(), IdempotencyCache()]) as server,
+        rpcfw.serve(
+            cards, middleware=[static_login(), IdempotencyCache(store=MemoryIdempotencyStore())]
+        ) as server,
         rpcfw.connect(server.endpoint, middleware=[BearerToken(ADA)]) as ada,
         rpcfw.connect(server.endpoint, middleware=[BearerToken(BOB)]) as bob,
     ):
@@ -60,7 +62,9 @@ def test_the_idempotency_cache_must_follow_authentication():
 async def test_a_replayed_handler_failure_is_not_reported_as_unexecuted():
     cards = Cards()
     async with (
-        rpcfw.serve(cards, middleware=[static_login(), IdempotencyCache()]) as server,
+        rpcfw.serve(
+            cards, middleware=[static_login(), IdempotencyCache(store=MemoryIdempotencyStore())]
+        ) as server,
         rpcfw.connect(server.endpoint, middleware=[BearerToken(ADA)], retry=None) as ada,
     ):
         for _ in range(2):

@@ -315,7 +315,12 @@ class Payments:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("store", "workers", "is_rejected"), [("None", 2, True), ("CustomStore()", 2, False), ("None", 1, False)]
+    ("store", "workers", "is_rejected"),
+    [
+        ("MemoryIdempotencyStore()", 2, True),
+        ("CustomStore()", 2, False),
+        ("MemoryIdempotencyStore()", 1, False),
+    ],
 )
 async def test_workers_without_a_shared_store_only_accept_generated_idempotency_keys(
     folder: Path, start: Start, store: str, workers: int, is_rejected: bool
@@ -335,3 +340,14 @@ async def test_workers_without_a_shared_store_only_accept_generated_idempotency_
             running.wait_for("could run once per worker")
         else:
             assert await keyed.pay() == "paid"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", ["--http", "--grpc-listen 127.0.0.1:0", "--http --workers 2"])
+def test_a_protocol_from_the_command_line_needs_an_idempotency_store(
+    folder: Path, start: Start, flags: str
+) -> None:
+    (folder / "cached.py").write_text(CACHED.format(store="None"))
+    running = start("run", "cached.py", *FREE_PORT, *flags.split())
+    running.wait_for("needs a store for its IdempotencyCache")
+    assert running.process.wait(60) != 0

@@ -180,7 +180,7 @@ async def test_a_step_and_its_follow_up_can_pass_their_keys_to_a_cache_without_a
 
     provider, seats = Provider(), transactions.stub(Seats)
     async with (
-        rpcfw.serve(provider, middleware=[IdempotencyCache()]) as server,
+        rpcfw.serve(provider, middleware=[IdempotencyCache(store=MemoryIdempotencyStore())]) as server,
         rpcfw.connect(server.endpoint) as client,
         transactions.serve(Seats()),
     ):
@@ -256,7 +256,11 @@ async def test_a_saga_waits_for_the_saga_whose_step_it_repeats(transactions, tmp
         return await pay(transactions, stub, True)
 
     other = tx.Transactions("payments", SqlAlchemyStore(f"sqlite:///{tmp_path}/payments.db"))
-    options = {"middleware": [IdempotencyCache()], "protocols": [Grpc()], "listen": "tcp://127.0.0.1:0"}
+    options = {
+        "middleware": [IdempotencyCache(store=MemoryIdempotencyStore())],
+        "protocols": [Grpc()],
+        "listen": "tcp://127.0.0.1:0",
+    }
     async with other.serve(payments, **options) as server, asyncio.timeout(60):
         stub = transactions.stub(
             type(payments), str(server.endpoint).replace("tcp", scheme), middleware=[notify]

@@ -30,6 +30,10 @@ def tenant_of(call: rpcfw.Call) -> str:
     return str(call.metadata.get("tenant"))
 
 
+def memory_cache(scope=None, **limits):
+    return IdempotencyCache(store=MemoryIdempotencyStore(**limits), scope=scope)
+
+
 class Declined(rpcfw.ServiceError):
     run: int
 
@@ -85,7 +89,7 @@ both_protocols = pytest.mark.parametrize("scheme", ["tcp", "grpc"])
 @both_protocols
 async def test_a_key_that_another_caller_could_choose_is_rejected_before_it_runs(scheme, caplog):
     derived = str(uuid.uuid5(uuid.NAMESPACE_URL, "invoice"))
-    async with serving(IdempotencyCache(), scheme=scheme) as stub:
+    async with serving(memory_cache(), scheme=scheme) as stub:
         for key in ("invoice 2025-01", b"invoice", BINARY, HASH, derived, f"{RANDOM} 1", "after 1"):
             await assert_rejected(stub(key).count())
         if scheme == "grpc":
@@ -98,7 +102,7 @@ async def test_a_key_that_another_caller_could_choose_is_rejected_before_it_runs
 async def test_random_and_generated_keys_need_no_scope(scheme):
     version_7 = "01927b3e-8a52-7d7b-9c1e-5b2a7d904e61"
     keys = RANDOM, RANDOM.upper(), RANDOM.replace("-", ""), f'"{RANDOM}"', version_7, f"after {HASH}"
-    async with serving(IdempotencyCache(), scheme=scheme) as stub:
+    async with serving(memory_cache(), scheme=scheme) as stub:
         for run, key in enumerate(keys, 1):
             assert [await stub(key).create() for _ in range(2)] == [f"None {run}"] * 2
         assert await stub().count() == 7
@@ -107,14 +111,14 @@ async def test_random_and_generated_keys_need_no_scope(scheme):
 
 @both_protocols
 async def test_the_bytes_of_a_random_uuid_need_no_scope(scheme):
-    async with serving(IdempotencyCache(), scheme=scheme) as stub:
+    async with serving(memory_cache(), scheme=scheme) as stub:
         assert [await stub(uuid.UUID(RANDOM).bytes).count() for _ in range(2)] == [1, 1]
 
 
 @both_protocols
 @pytest.mark.parametrize("removed", [None, ""])
 async def test_a_generated_key_can_replace_a_chosen_binary_one(scheme, removed):
-    async with serving(IdempotencyCache(), scheme=scheme) as stub:
+    async with serving(memory_cache(), scheme=scheme) as stub:
         assert await stub(BINARY).with_options(metadata={":key": removed}).count() == 1
 
 
@@ -126,7 +130,7 @@ async def test_a_binary_key_is_chosen_whatever_the_middleware_of_the_client(sche
     def repeat(handler):
         return lambda call: handler(call.with_metadata({**call.metadata, "tenant": "north"}))
 
-    async with rpcfw.serve(Invoices(), middleware=[IdempotencyCache()], protocols=[Grpc()]) as server:
+    async with rpcfw.serve(Invoices(), middleware=[memory_cache()], protocols=[Grpc()]) as server:
         url = str(server.endpoint).replace("tcp", scheme)
         async with rpcfw.connect(url) as client:
             await assert_rejected(client.stub(Invoices).with_options(metadata={":key": BINARY}).count())
@@ -150,9 +154,9 @@ async def test_a_key_that_a_handler_forwards_keeps_its_origin(scheme, gateway_sc
         async def count_with_own_key(self) -> int:
             return await stub(HASH).count()
 
-    cache = IdempotencyCache(scope=lambda call: None)
+    cache = memory_cache(scope=lambda call: None)
     async with (
-        serving(IdempotencyCache(), scheme=scheme) as stub,
+        serving(memory_cache(), scheme=scheme) as stub,
         rpcfw.serve(Gateway(), middleware=[cache], protocols=[Grpc()]) as server,
         rpcfw.connect(
             str(server.endpoint).replace("tcp", gateway_scheme), middleware=[IdempotencyKeys()]
@@ -171,7 +175,7 @@ async def test_a_key_that_a_handler_forwards_keeps_its_origin(scheme, gateway_sc
 async def test_an_http_caller_is_told_to_send_a_uuid():
     http = Http()
     async with (
-        rpcfw.serve(Invoices(), middleware=[IdempotencyCache()], protocols=[http]),
+        rpcfw.serve(Invoices(), middleware=[memory_cache()], protocols=[http]),
         httpx.AsyncClient(base_url=http.endpoints[0], trust_env=False) as web,
     ):
         rejected = await web.post("/Invoices/count", headers={"Idempotency-Key": HASH})
@@ -182,7 +186,7 @@ async def test_an_http_caller_is_told_to_send_a_uuid():
 
 async def test_a_user_can_choose_any_key_unless_a_dependency_may_select_a_tenant():
     login = Login(StaticTokens({name: rpcfw.Principal(name) for name in ("ada", "bob")}))
-    async with serving(login, IdempotencyCache()) as stub:
+    async with serving(login, memory_cache()) as stub:
         runs = [await stub("a", authorization=f"Bearer {name}").count() for name in ("ada", "bob", "ada")]
         assert runs == [1, 2, 1]
         await assert_rejected(stub("a", **ADA).create())
@@ -190,7 +194,7 @@ async def test_a_user_can_choose_any_key_unless_a_dependency_may_select_a_tenant
 
 
 async def test_a_scope_allows_any_key_and_separates_tenants():
-    async with serving(IdempotencyCache(scope=tenant_of)) as stub:
+    async with serving(memory_cache(scope=tenant_of)) as stub:
         invoices = [await stub("a", tenant=name).create() for name in ("north", "south", "north")]
     assert invoices == ["north 1", "south 2", "north 1"]
 
@@ -205,12 +209,12 @@ async def test_the_scope_for_one_tenant_finds_the_records_from_before_it_was_add
 
 
 async def test_an_idempotent_method_runs_instead_of_rejecting_a_key():
-    async with serving(IdempotencyCache()) as stub:
+    async with serving(memory_cache()) as stub:
         assert [await stub("a", tenant=name).show() for name in ("north", "south")] == ["north", "south"]
 
 
 async def test_a_stream_that_may_not_run_twice_rejects_a_chosen_key():
-    async with serving(IdempotencyCache()) as stub:
+    async with serving(memory_cache()) as stub:
         with pytest.raises(RpcError, match=r"FAILED_PRECONDITION.*streams do not support") as raised:
             [run async for run in stub(RANDOM).send_all()]
         assert raised.value.executed is False
@@ -240,7 +244,7 @@ def generated(number):
 
 def small_cache(**limits):
     """Return a handler whose cache holds the outcome of one first attempt."""
-    return IdempotencyCache(max_entries=2, scope=lambda call: None, **limits)(Fleet(a=counted()))
+    return memory_cache(max_entries=2, scope=lambda call: None, **limits)(Fleet(a=counted()))
 
 
 @virtual_time
@@ -273,7 +277,7 @@ async def test_a_cache_that_cannot_remember_more_keys_only_rejects_new_chosen_on
 
 @both_protocols
 async def test_generated_keys_and_idempotent_methods_do_not_fill_the_cache(scheme):
-    async with serving(IdempotencyCache(max_entries=2, max_bytes=1000), scheme=scheme) as stub:
+    async with serving(memory_cache(max_entries=2, max_bytes=1000), scheme=scheme) as stub:
         for _ in range(130):
             await stub().count()
             await stub(str(uuid.uuid4())).show()

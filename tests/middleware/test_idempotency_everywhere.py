@@ -273,7 +273,7 @@ async def test_without_a_cache_a_key_is_reported_once_unless_the_method_is_idemp
             assert (await web.post("/Bank/note", json={"text": "a"})).is_success
         assert (await web.get("/openapi.json")).is_success
         assert (await web.get("/missing")).status_code == 404
-    reported = [each.partition(":")[0] for each in caplog.messages if "IdempotencyCache()" in each]
+    reported = [each.partition(":")[0] for each in caplog.messages if "IdempotencyCache(store=...)" in each]
     assert reported == ["Bank/place", "Bank/note"]
 
 
@@ -292,7 +292,10 @@ async def test_callers_that_a_dependency_identifies_need_a_scope(scope, caplog):
             return tenant
 
     login = Login(lambda _: rpcfw.Principal("frontend"))
-    async with serve(Shop(), login, IdempotencyCache(scope=scope)) as server, browser(server) as web:
+    async with (
+        serve(Shop(), login, IdempotencyCache(store=MemoryIdempotencyStore(), scope=scope)) as server,
+        browser(server) as web,
+    ):
         web.headers["Idempotency-Key"] = "k"
         statuses = [
             (await web.post("/Shop/buy", json={"count": count}, headers={"tenant": tenant})).status_code
@@ -306,7 +309,10 @@ async def test_a_provider_that_cannot_be_a_scope_is_rejected(caplog):
     for provider in (lambda tenant=rpcfw.Depends(get_tenant): tenant, lambda: "a"):
         with pytest.raises(TypeError, match="takes only the Call"):
             IdempotencyCache(scope=provider)
-    async with serve(Bank(), IdempotencyCache(scope=lambda _: Order())) as server, connect(server) as bank:
+    async with (
+        serve(Bank(), IdempotencyCache(store=MemoryIdempotencyStore(), scope=lambda _: Order())) as server,
+        connect(server) as bank,
+    ):
         with pytest.raises(rpcfw.RpcError):
             await keyed(bank).place(None)
     assert "returned Order; return its ID" in caplog.text

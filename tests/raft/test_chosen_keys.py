@@ -13,7 +13,7 @@ from rpcfw import raft
 from rpcfw import transactions as tx
 from rpcfw.auth import BearerToken, Login, StaticTokens, hash_token
 from rpcfw.grpc import Grpc
-from rpcfw.middleware import IdempotencyCache, IdempotencyKeys
+from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, MemoryIdempotencyStore
 from rpcfw.testing.memory import in_memory
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 from tests.raft.test_replicated_stubs import losing_every_other_reply
@@ -69,7 +69,7 @@ async def assert_rejected(call):
 @pytest.mark.parametrize("has_cache", [False, True])
 async def test_an_anonymous_caller_needs_a_random_key(tmp_path, scheme, has_cache):
     service = invoices()
-    middleware = [IdempotencyCache()] if has_cache else []
+    middleware = [IdempotencyCache(store=MemoryIdempotencyStore())] if has_cache else []
     async with member(service, tmp_path, scheme, middleware=middleware) as client:
         assert await client.stub(service).create() == 1
         for stub in (client.stub(service), client.stub(Invoices)):
@@ -95,7 +95,7 @@ async def test_a_service_in_memory_has_the_same_rule():
 
 
 async def test_a_scope_separates_the_tenants(tmp_path):
-    cache = IdempotencyCache(scope=lambda call: call.metadata["tenant"])
+    cache = IdempotencyCache(store=MemoryIdempotencyStore(), scope=lambda call: call.metadata["tenant"])
     async with member(service := invoices(), tmp_path, middleware=[cache]) as client:
         for key, counts in ("1", [1, 2, 1]), (b"2", [3, 4, 3]):
             assert [await create(client.stub(service), key, tenant=each) for each in "aba"] == counts
@@ -115,7 +115,7 @@ async def test_the_retry_of_a_separate_interface_has_the_same_generated_key(tmp_
             self.count += 1
             return self.count
 
-    middleware = [losing_every_other_reply, IdempotencyCache(scope=scope)]
+    middleware = [losing_every_other_reply, IdempotencyCache(store=MemoryIdempotencyStore(), scope=scope)]
     async with member(Implementation, tmp_path, middleware=middleware) as client:
         assert [await client.stub(Tally).add() for _ in range(2)] == [1, 2]
 
@@ -151,7 +151,9 @@ async def test_a_handler_can_forward_a_generated_key(tmp_path, scheme, gateway_s
                 return [await create(backend.stub(service), key) for _ in range(2)]
 
         async with (
-            rpcfw.serve(Gateway(), middleware=[IdempotencyCache()], protocols=[Grpc()]) as server,
+            rpcfw.serve(
+                Gateway(), middleware=[IdempotencyCache(store=MemoryIdempotencyStore())], protocols=[Grpc()]
+            ) as server,
             connect_with_keys(server, gateway_scheme) as client,
         ):
             assert await client.stub(Gateway).create() == [1, 1]
@@ -203,7 +205,9 @@ async def test_a_forwarded_key_has_the_same_outcome_without_its_mark(tmp_path, s
                 return await create(backend.stub(service), keys[0])
 
         async with (
-            rpcfw.serve(Gateway(), middleware=[IdempotencyCache()], protocols=[Grpc()]) as server,
+            rpcfw.serve(
+                Gateway(), middleware=[IdempotencyCache(store=MemoryIdempotencyStore())], protocols=[Grpc()]
+            ) as server,
             connect_with_keys(server, "grpc") as client,
         ):
             assert await client.stub(Gateway).create() == 1

@@ -18,7 +18,7 @@ import rpcfw
 from rpcfw._core import results
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache, around, only_for
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, around, only_for
 from rpcfw.testing.memory import in_memory
 from tests.server.test_results import Base, Order, Row, View, call, service_of
 from tests.support.one_tenant import one_tenant_cache
@@ -242,7 +242,10 @@ async def test_a_value_that_json_converts_is_still_committed(count):
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize(
     "middleware",
-    [lambda: [holding], lambda: [holding, IdempotencyCache(scope=lambda call: 1)]],
+    [
+        lambda: [holding],
+        lambda: [holding, IdempotencyCache(store=MemoryIdempotencyStore(), scope=lambda call: 1)],
+    ],
     ids=["alone", "with a cache"],
 )
 async def test_middleware_receives_the_values_of_a_row_that_the_commit_has_expired(scheme, middleware):

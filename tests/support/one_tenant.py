@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-import functools
+from typing import Any
 
-from rpcfw.middleware import IdempotencyCache
+from rpcfw.middleware import IdempotencyCache, IdempotencyStore, MemoryIdempotencyStore
 
-one_tenant_cache = functools.partial(IdempotencyCache, scope=lambda call: None)
-"""Creates an `IdempotencyCache` that accepts keys such as "a"."""
+
+def one_tenant_cache(*, store: IdempotencyStore | None = None, **limits: Any) -> IdempotencyCache:
+    """Create an `IdempotencyCache` that accepts keys such as "a". The limits are those of its default store."""
+    if store is None:
+        store = MemoryIdempotencyStore(**limits)
+    return IdempotencyCache(store=store, scope=lambda call: None)

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 import rpcfw
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache, around
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, around
 
 KEY = "3f0c1f6e-8a52-4d7b-9c1e-5b2a7d904e61"
 
@@ -162,7 +162,9 @@ async def replies(declared, result, protocols):
 
     http, found = Http(), []
     async with (
-        rpcfw.serve(Search(), protocols=[http], middleware=[IdempotencyCache()]) as server,
+        rpcfw.serve(
+            Search(), protocols=[http], middleware=[IdempotencyCache(store=MemoryIdempotencyStore())]
+        ) as server,
         rpcfw.connect(server.endpoint) as client,
         httpx.AsyncClient(base_url=http.endpoints[0], trust_env=False) as web,
     ):

@@ -19,7 +19,7 @@ import rpcfw
 from rpcfw._core.codec import json_encoder
 from rpcfw._core.interface import spec_of
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache, Outcome
+from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, Outcome
 from rpcfw.middleware.idempotency.store import MemoryIdempotencyStore
 from tests.support.one_tenant import one_tenant_cache
 
@@ -156,7 +156,7 @@ async def test_a_row_keeps_its_json_behind_middleware_after_a_commit(session, de
             session.flush()
             return wrap(data=row)
 
-    caches = [IdempotencyCache(scope=lambda call: "")] if is_cached else []
+    caches = [IdempotencyCache(store=MemoryIdempotencyStore(), scope=lambda call: "")] if is_cached else []
     async with poster(Shop(), hold_result, *caches) as post:
         for _ in range(1 + is_cached):
             assert (await post()).json() == {"data": {"id": 1, "fullName": "red"}}
@@ -199,18 +199,17 @@ async def test_a_replay_of_a_binary_response_has_the_same_json_as_a_new_one(decl
     assert (replay.json(), runs) == ({"data": [json.loads(json_encoder(Payment)(PAYMENT))]}, [1])
 
 
-@pytest.mark.parametrize("is_shared", [False, True])
-async def test_a_native_server_only_copies_a_result_for_json_if_its_store_may_be_shared(is_shared):
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_a_native_server_only_copies_a_result_for_json_if_its_key_is_chosen(key):
     @rpcfw.service
     class Shop:
         async def run(self) -> Any:
             return PAYMENT
 
-    cache = IdempotencyCache(store=MemoryIdempotencyStore() if is_shared else None, scope=lambda call: None)
     with mock.patch("rpcfw.middleware.idempotency.cache.encode_copy_for_json", return_value=b"") as encode:
         async with (
-            rpcfw.serve(Shop(), middleware=[cache]) as server,
-            rpcfw.connect(server.endpoint) as client,
+            rpcfw.serve(Shop(), middleware=[one_tenant_cache()]) as server,
+            rpcfw.connect(server.endpoint, middleware=[IdempotencyKeys()]) as client,
         ):
-            await client.stub(Shop).with_options(metadata={":key": "k"}).run()
-    assert encode.called == is_shared
+            await client.stub(Shop).with_options(metadata={":key": key}).run()
+    assert encode.called == (key is not None)

@@ -69,11 +69,13 @@ class BuiltinProtocol(abc.ABC):
         alpn: The names to offer in TLS handshakes (ALPN), such as "h2". `Host.add` also orders the protocols by them.
         listen: The protocol's own endpoint, or None if it shares the server's ports.
         has_reflection: Whether callers may read the interfaces on the protocol's ports.
+        expects_chosen_keys: Whether the protocol's usual clients send idempotency keys of their own.
     """
 
     alpn: tuple[str, ...] = ()
     listen: Endpoint | None = None
     has_reflection = True
+    expects_chosen_keys = True
 
     def with_alpn(self, endpoint: Endpoint) -> Endpoint:
         """Return a TLS endpoint with the label that makes it offer this protocol. Other endpoints are unchanged."""

@@ -67,6 +67,8 @@ class Mcp(HttpProtocol):
         ```
     """
 
+    expects_chosen_keys = False  # MCP does not define idempotency keys
+
     def __init__(  # noqa: PLR0913  # independent options
         self,
         listen: str | Endpoint | None = None,

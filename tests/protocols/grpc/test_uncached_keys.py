@@ -7,7 +7,7 @@ import pytest
 
 import rpcfw
 from rpcfw.grpc import Grpc
-from rpcfw.middleware import IdempotencyCache, IdempotencyKeys
+from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, MemoryIdempotencyStore
 
 KEY = str(uuid.uuid4())
 
@@ -41,7 +41,7 @@ async def test_a_chosen_key_needs_a_cache(key, caplog):
             await stub.pay()
         assert (caught.value.code, caught.value.executed) == (rpcfw.Code.FAILED_PRECONDITION, False)
         assert await stub.count() == 0
-    async with bank({":key": key}, [IdempotencyCache()]) as stub:
+    async with bank({":key": key}, [IdempotencyCache(store=MemoryIdempotencyStore())]) as stub:
         assert [await stub.pay(), await stub.pay()] == [1, 1]
 
 

@@ -24,7 +24,7 @@ from rpcfw import http
 from rpcfw._protocols.http.calls import HttpCall
 from rpcfw.errors import InterfaceError
 from rpcfw.grpc import Grpc
-from rpcfw.middleware import IdempotencyCache
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore
 from tests.protocols.http.conftest import IS_COMPILED
 from tests.protocols.http.raw import CHUNKED, chunk, request, serving
 from tests.support.virtual_time import virtual_time
@@ -166,7 +166,12 @@ async def check_exclusion(declared, value, way, options, middleware=()):
 @pytest.mark.parametrize("option", ["exclude_unset", "exclude_none"])
 @pytest.mark.parametrize("kind", RESULTS)
 async def test_a_result_and_its_replay_omit_the_same_fields_as_in_fastapi(kind, option):
-    await check_exclusion(*RESULTS[kind], "asgi", [option], [IdempotencyCache(scope=lambda call: "all")])
+    await check_exclusion(
+        *RESULTS[kind],
+        "asgi",
+        [option],
+        [IdempotencyCache(store=MemoryIdempotencyStore(), scope=lambda call: "all")],
+    )
 
 
 @pytest.mark.sampled

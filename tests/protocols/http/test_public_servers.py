@@ -18,7 +18,7 @@ from rpcfw.auth import JwtTokens, Login
 from rpcfw.generic import services_of
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache, RateLimit
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, RateLimit
 from rpcfw.raft.contract import Peer
 from rpcfw.raft.services.replica import Replica
 from rpcfw.transactions._branches import branches_of
@@ -221,7 +221,8 @@ async def test_users_of_two_issuers_share_neither_limits_nor_outcomes():
 
     login = Login(JwtTokens("s" * 32, algorithms=["HS256"], issuer=["a", "b"], audience=None, roles="roles"))
     async with raw.serving(
-        Me(), middleware=[login, RateLimit(0.001, per_user=True), IdempotencyCache()]
+        Me(),
+        middleware=[login, RateLimit(0.001, per_user=True), IdempotencyCache(store=MemoryIdempotencyStore())],
     ) as site:
         for issuer in "ab":
             token = jwt.encode({"sub": "1", "iss": issuer, "exp": 2**32}, "s" * 32)

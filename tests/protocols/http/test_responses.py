@@ -13,7 +13,7 @@ import rpcfw
 from rpcfw import http
 from rpcfw._protocols.http.asgi import IncompleteResponse
 from rpcfw.grpc import Grpc
-from rpcfw.middleware import IdempotencyCache, Outcome
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, Outcome
 
 
 @dataclasses.dataclass
@@ -79,7 +79,7 @@ class Site:
 
 @pytest.fixture(params=["1.1", "2", "asgi"])
 async def web(request):
-    options = {"middleware": [IdempotencyCache(scope=lambda call: "all")]}
+    options = {"middleware": [IdempotencyCache(store=MemoryIdempotencyStore(), scope=lambda call: "all")]}
     if request.param == "asgi":
         app = http.asgi(Site(), **options)
         running, transport = app.lifespan(), httpx.ASGITransport(app)

@@ -19,7 +19,7 @@ import rpcfw
 from rpcfw.auth import Login, StaticTokens, public
 from rpcfw.grpc import Grpc, from_servicer, interface_of
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore
 from tests.support.one_tenant import one_tenant_cache
 
 PAIRS = (("x-a", "1"), ("x-a", "2, 3"), ("x-b-bin", b"\0"), ("x-b-bin", b"\xff"))
@@ -358,7 +358,7 @@ async def test_a_key_keeps_an_error_of_the_method_but_not_of_an_interceptor(note
                 return grpc.unary_unary_rpc_method_handler(elsewhere)
             return super().intercept_service(continuation, details)
 
-    seen, cache = [], IdempotencyCache(scope=lambda call: "")
+    seen, cache = [], IdempotencyCache(store=MemoryIdempotencyStore(), scope=lambda call: "")
     async with (
         serve(notes, servicer_of(notes, style), [Once()], middleware=[cache]) as server,
         rpcfw.connect(server.endpoint) as client,
