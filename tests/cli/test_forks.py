@@ -65,7 +65,9 @@ async def test_a_forked_child_inherits_no_signal_handling_and_no_sockets(
     start: Start, folder: Path, options: tuple[str, ...]
 ) -> None:
     (folder / "forking.py").write_text(FORKING)
-    running = start("run", "forking.py", "--listen", "tcp://127.0.0.1:0", "--probes", "127.0.0.1:0", *options)
+    running = start(
+        "run", "forking.py:Forking", "--listen", "tcp://127.0.0.1:0", "--probes", "127.0.0.1:0", *options
+    )
     endpoint, _ = await asyncio.to_thread(running.serving)
     async with rpcfw.connect(endpoint, timeout_s=TIMEOUT_S) as client:
         stub = await generic_stub(client, "Forking")
