@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -423,7 +423,8 @@ async def test_redis_is_checked_once_in_each_lease(monkeypatch: pytest.MonkeyPat
     assert checks == [0.5, 1.25]
 
 
-def test_the_default_store_of_a_cache_has_the_default_limits() -> None:
-    own, default = (inspect.signature(each).parameters for each in (IdempotencyCache, MemoryIdempotencyStore))
-    for name in ("keep_s", "max_entries", "max_bytes"):
-        assert own[name].default == default[name].default
+@pytest.mark.parametrize("limits", [{}, {"keep_s": 60}, {"max_entries": 8, "max_bytes": 4000}])
+def test_a_cache_passes_only_the_given_limits_to_its_default_store(limits: dict[str, int]) -> None:
+    with mock.patch("rpcfw.middleware.idempotency.cache.MemoryIdempotencyStore") as store:
+        IdempotencyCache(**limits)
+    store.assert_called_once_with(**limits)
