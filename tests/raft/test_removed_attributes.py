@@ -546,13 +546,6 @@ def test_an_old_private_value_that_does_not_fit_is_ignored_if_its_model_is_repla
         deployed(third, accounts=list[Account], index=list[Migrated])
 
 
-def test_a_snapshot_lists_shared_models_before_their_private_values():
-    machine = machine_of(accounts=list[Account])
-    machine.instance.accounts += [account(logins=3)] * 2
-    corrections = machine.attributes.encoder()()[":attributes"].corrections
-    assert [kind for kind, _, _ in corrections if kind != "shared"] == [corrections[-1][0]] == ["data"]
-
-
 class Node(pydantic.BaseModel):
     children: list[Node] = []
     _parent: Node | None = None

@@ -14,14 +14,12 @@ from rpcfw.raft.services import values
 from rpcfw.raft.services.corrections import (
     DATA_TYPES,
     MISSING,
-    SHARED,
     Comparison,
-    Correction,
     Place,
     ValueColumn,
 )
 from rpcfw.raft.services.private_attributes.declarations import DECLARED, private_names, private_type
-from rpcfw.raft.services.relocation import PRIVATE, involves_private
+from rpcfw.raft.services.relocation import PRIVATE
 
 logger = get_logger("rpcfw_raft")
 
@@ -48,14 +46,6 @@ def compare_state(live: dict[str, Any], restored: dict[str, Any]) -> Comparison:
     if any(private_names(cls) for column in state.mutable for cls in column.classes):
         _PrivateAttributes(state).compare()
     return state
-
-
-def in_stored_order(corrections: list[Correction]) -> list[Correction]:
-    """Move the values of private attributes to the end. Loading still restores them before it shares objects.
-
-    A member that runs 0.11.0 applies the list in order, and may not share copies whose private attributes differ.
-    """
-    return sorted(corrections, key=lambda each: each[0] != SHARED and involves_private(each))
 
 
 class _PrivateColumn(ValueColumn):
