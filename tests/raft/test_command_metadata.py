@@ -1,7 +1,6 @@
-"""A command that reads the call's metadata fails, but only if it fails on every member and in every replay."""
+"""A command that reads the call's metadata fails, on every member and in every replay."""
 
 import asyncio
-import dataclasses
 import logging
 from pathlib import Path
 from unittest import mock
@@ -10,9 +9,10 @@ import pytest
 
 import rpcfw
 from rpcfw import raft
-from rpcfw.raft.services.roster import Roster
+from rpcfw.raft.services.command_context import DENIES_METADATA
 from rpcfw.telemetry import AccessLog
 from tests.raft.test_replicated_deploys import simulated
+from tests.raft.value_kinds import logged_without
 
 pytestmark = pytest.mark.scenarios
 
@@ -48,17 +48,6 @@ class Notes:
     @raft.reads
     async def token(self) -> str:
         return str(rpcfw.current_call().metadata["authorization"])
-
-
-def with_earlier_revision(address):
-    """Return a context in which one member says that it gives every command empty metadata."""
-    own = Roster.own.fget
-
-    def profile(roster):
-        is_earlier = roster._member._driver.node.id == address
-        return dataclasses.replace(own(roster), revision=2) if is_earlier else own(roster)
-
-    return mock.patch.object(Roster, "own", property(profile))
 
 
 @pytest.mark.parametrize("command", ["save", "save_for_all", "save_for_subject"])
@@ -98,16 +87,10 @@ async def test_a_command_also_fails_while_a_member_is_down(cluster):
 
 
 @simulated(3)
-async def test_a_command_finds_no_metadata_until_every_member_would_fail_it_and_is_replayed_alike(cluster):
-    leader, follower = 0, 2
-    with with_earlier_revision(cluster.urls[follower]):
-        await cluster.deploy(Notes)
-        status = await cluster.call("status", service=raft.Admin)
-        if status.leader != cluster.urls[leader]:
-            at = cluster.urls.index(status.leader)
-            await cluster.call("transfer", cluster.urls[leader], at=at, service=raft.Admin)
+async def test_a_stored_entry_without_the_note_finds_no_metadata_and_is_replayed_alike(cluster):
+    await cluster.deploy(Notes)
+    with logged_without(DENIES_METADATA):
         await cluster.call("save")
-    await cluster.deploy(Notes, follower)
     with pytest.raises(rpcfw.RpcError, match=REJECTED):
         await cluster.call("save")
     await cluster.deploy(Notes, crash=True)
