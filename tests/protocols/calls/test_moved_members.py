@@ -107,8 +107,7 @@ def test_a_swap_keeps_the_fingerprint_but_changes_that_of_the_members(place):
     assert fingerprint_of_members(before.enum_members) != fingerprint_of_members(after.enum_members)
 
 
-@pytest.mark.parametrize("has_member_hash", [True, False])
-async def test_equal_enums_need_no_schema(has_member_hash, monkeypatch):
+async def test_equal_enums_need_no_schema():
     called = []
 
     def record(handler):
@@ -118,13 +117,19 @@ async def test_equal_enums_need_no_schema(has_member_hash, monkeypatch):
 
         return recorded
 
-    with monkeypatch.context() as patch:
-        if not has_member_hash:
-            patch.setattr(handshake, "fingerprint_of_members", lambda _: "")
-        server = rpcfw.serve(members(Role)(), middleware=[record])
+    server = rpcfw.serve(members(Role)(), middleware=[record])
     async with server, rpcfw.connect(server.endpoint) as client:
         assert await client.stub(members(Role)).grant(Role.READER) == "READER"
     assert called == ["grant"]
+
+
+async def test_a_swap_is_found_in_the_schema_if_the_handshake_has_no_members(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(handshake, "fingerprint_of_members", lambda _: "")
+        server = rpcfw.serve(members(Swapped)())
+    async with server, rpcfw.connect(server.endpoint) as client:
+        with refused(MOVED):
+            await client.stub(members(Role)).grant(Role.READER)
 
 
 async def test_an_enum_that_has_int_values_on_only_one_side_is_refused():
