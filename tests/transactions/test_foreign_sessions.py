@@ -6,6 +6,7 @@ import sqlite3
 import subprocess
 import sys
 
+import msgpack
 import pytest
 from sqlalchemy import NullPool, create_engine, event, make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -283,10 +284,33 @@ async def test_concurrent_consumers_process_a_message_once_for_each_tenant(url):
     assert sorted(processed) == ["north", "south", "west"]
 
 
-async def test_an_id_outlives_the_record_of_the_tenant_that_received_it_first(file):
+async def store_plain_row(app, schemas):
+    """Store the row whose key has no schema, as the tenant with these `schemas` wrote it. None is any tenant."""
+    await is_new(app, "")
+    async with app.begin() as db:
+        update = text("UPDATE rpcfw_steps SET arguments = :arguments WHERE transaction_id = '1'")
+        await db.execute(update, {"arguments": schemas and msgpack.packb(schemas)})
+
+
+async def test_a_stored_id_that_names_no_writer_counts_for_every_tenant(url):
+    app, _ = application(url)
+    async with app:
+        await store_plain_row(app, None)
+        assert [await is_new(app, schema) for schema in ("north", "south", "")] == [False] * 3
+
+
+async def test_a_tenant_writes_one_row_for_a_message(file):
     app, _ = application(file)
     async with app:
         await is_new(app, "north")
+        async with app.begin() as db:
+            assert await db.scalar(text("SELECT count(*) FROM rpcfw_steps WHERE transaction_id = '1'")) == 1
+
+
+async def test_an_id_outlives_the_record_of_the_tenant_that_received_it_first(file):
+    app, _ = application(file)
+    async with app:
+        await store_plain_row(app, ["north"])
         async with app.begin() as db:
             await db.execute(text("UPDATE rpcfw_steps SET delete_at = 0"))
         assert [await is_new(app, "south"), await is_new(app, "")] == [True, True]
@@ -357,7 +381,7 @@ async def test_a_store_with_a_mapped_schema_distinguishes_tenants_on_the_search_
 async def test_only_one_consumer_without_a_tenant_processes_the_id_of_a_tenant(url):
     app, _ = application(url)
     async with app:
-        await is_new(app, "north")
+        await store_plain_row(app, ["north"])
         assert sum(await asyncio.gather(*(is_new(app, "") for _ in range(4)))) == 1
 
 
