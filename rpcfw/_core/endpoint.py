@@ -32,7 +32,7 @@ ALPN = "alpn"
 WILDCARD_LABEL = "wildcard"
 """Marks an address that was derived from a wildcard listener, and therefore belongs to the server's own host.
 
-Its value is the IP address that identifies this host in consistent hashing, or `1` if the server has not named one.
+Its value is the IP address that identifies this host in consistent hashing. Any other value is ignored there.
 """
 
 

@@ -17,7 +17,7 @@ DEFAULT_PORT = 7400
 LEASE_S = 10.0
 """The default time for which a registration remains after its server has died."""
 ACCEPTS_CHANGES = "rpcfw-registry-changes"
-"""The metadata key with which a watcher asks for changes instead of complete lists. Older registries ignore it."""
+"""The metadata key with which a watcher asks for changes instead of complete lists."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import rpcfw
 from rpcfw import naming
 from rpcfw._cli.output import CommandError
 from rpcfw._cli.serve.registry import _bounds
-from rpcfw.naming import NameServer, NameService, streams
+from rpcfw.naming import NameServer, NameService
 from rpcfw.naming.interface import ACCEPTS_CHANGES
 from rpcfw.registry import Registration
 from rpcfw.testing._registry.places import ORDERS, registration
@@ -48,10 +48,8 @@ async def test_only_a_watcher_that_asks_receives_changes():
     assert (ports(change), change.removed) == ([4], ["tcp://127.0.0.1:1"])
 
 
-@pytest.mark.parametrize("understood", [ACCEPTS_CHANGES, "nothing, as in an older registry"])
 @virtual_time
-async def test_a_watcher_follows_small_and_large_changes(monkeypatch, understood):
-    monkeypatch.setattr(streams, "ACCEPTS_CHANGES", understood)
+async def test_a_watcher_follows_small_and_large_changes():
     rng = random.Random(1)
     listed = {}
     async with server_and_registry() as (server, registry), watching(registry, ORDERS) as snapshots:

@@ -68,7 +68,7 @@ async def test_a_server_does_not_answer_the_pings_of_a_client_that_has_gone(tcp_
         own.beat()
         await client.stub(Mail).send(number, data=bytes([number]) * 10_000)
     own.writer.flush()
-    own.delay_closing = lambda reason: False  # as in earlier releases
+    own.delay_closing = lambda reason: False  # close at once, as a killed process does
     await client.close()
     answers = []
     session.load = lambda: answers.append(1) or {}
