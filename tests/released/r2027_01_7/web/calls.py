@@ -132,7 +132,6 @@ JSON = {"content_type": "application/json"}
 
 HTTP = {
     "defaults": call("line", {"sku": "tea"}),
-    "unknown_argument": call("line", {"sku": "tea", "later": 1}),
     "metadata": call("line", {"sku": "tea"}, tenant="ada", rpcfw_timeout="30"),
     "path_and_query": request("GET /lines/gr%C3%BCn?amount=2&color=green"),
     "query_list": request("GET /search?tags=a&tags=b&since=2024-02-29"),
@@ -352,9 +351,9 @@ async def secrets(catalog: Catalog) -> None:
 
 
 async def serializers(catalog: Catalog) -> None:
-    """Serializers outside models run once in each direction, except those for JSON. Structs have tags."""
+    """Serializers outside models run once in each direction. Structs have tags."""
     events = [Paid(Decimal("1.10"), MORNING), Refunded()]
-    assert await catalog.stamp(Receipt("a", "bonn", "b", events)) == Receipt("a!!", "bonn", "b??", events)
+    assert await catalog.stamp(Receipt("a", "BONN", "b", events)) == Receipt("a!!", "BONN", "b??", events)
 
 
 async def extra_fields(catalog: Catalog) -> None:

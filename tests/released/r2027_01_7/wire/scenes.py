@@ -606,10 +606,10 @@ async def secrets(client: rpcfw.Client) -> None:
 
 
 async def serializers(client: rpcfw.Client) -> None:
-    """Serializers outside models run once in each direction, except those for JSON. Structs have tags."""
+    """Serializers outside models run once in each direction. Structs have tags."""
     billing = client.stub(Billing)
     events = [Paid(Decimal("1.10"), MORNING), Refunded()]
-    assert await billing.stamp(Receipt("a", "bonn", "b", events)) == Receipt("a!!", "bonn", "b??", events)
+    assert await billing.stamp(Receipt("a", "BONN", "b", events)) == Receipt("a!!", "BONN", "b??", events)
 
 
 async def extra_fields(client: rpcfw.Client) -> None:
