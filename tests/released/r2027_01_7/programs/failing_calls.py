@@ -78,7 +78,7 @@ store: IdempotencyStore = Store()
 
 async def shop(host: Host) -> None:
     dedupe = (
-        IdempotencyCache(600.0, max_entries=100, max_bytes=1_000_000, store=None, scope=lambda call: None)
+        IdempotencyCache(store=MemoryIdempotencyStore(600.0, max_entries=100, max_bytes=1_000_000), scope=lambda call: None)
         if host.name != "kept"
         else IdempotencyCache(store=store, scope=lambda call: None)
     )

@@ -7,7 +7,7 @@ from unittest import mock
 
 import rpcfw
 import rpcfw.config
-from rpcfw.middleware import IdempotencyCache
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore
 
 
 @rpcfw.service
@@ -21,7 +21,7 @@ class Orders:
 
 async def main() -> None:
     pathlib.Path("client.toml").write_text('[rpcfw.client]\nservers = ["tcp://127.0.0.1:${RELEASED_ORDERS_PORT}"]\n')
-    cache = IdempotencyCache(scope=lambda call: call.metadata["tenant"])
+    cache = IdempotencyCache(store=MemoryIdempotencyStore(), scope=lambda call: call.metadata["tenant"])
     async with rpcfw.serve(Orders(), middleware=[cache]) as server:
         with mock.patch.dict(os.environ, RELEASED_ORDERS_PORT=str(server.endpoint.port)):
             async with rpcfw.config.connect("client.toml") as client:
