@@ -69,8 +69,7 @@ def _new_codec(cls: Any) -> tuple[str, Codec]:
         descriptor = BOUND[base]()
     else:
         raise TypeError(
-            f"{cls.__qualname__} is not a protobuf message; use a _pb2 class or a generated dataclass. If an "
-            "earlier version generated this class, run `rpcfw gen --from-proto` again"
+            f"{cls.__qualname__} is not a protobuf message; use a _pb2 class or a generated dataclass"
         )
     # Like a request, the message keeps the values of secrets. `is_described=False` omits the additional fields in which
     # rpcfw reports which fields of a pydantic model are set.
