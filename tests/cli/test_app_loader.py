@@ -173,6 +173,7 @@ async def test_the_server_of_a_module_is_served(
             "mentions `Server`",
         ),
         ("import rpcfw.http\napp = rpcfw.http.asgi(Mine(), middleware=[check])", "mentions `asgi`"),
+        ("from rpcfw.auth import Login\nmiddleware = [Login(lambda call: None)]", "mentions `Login`"),
     ],
 )
 async def test_the_classes_of_a_program_are_only_served_by_name(
@@ -205,7 +206,7 @@ async def test_the_advice_for_a_program_keeps_its_middleware(
     "ending",
     [
         "def ask():\n    return rpcfw.connect('tcp://127.0.0.1:1', middleware=[check]).stub(Mine)",
-        "from rpcfw.auth import Login",
+        "from rpcfw.auth import BearerToken",
         "import logging\nlogger = logging.getLogger(__name__)",
         "# Run rpcfw.serve(Mine()) in __main__.\nACTIONS = ['cook', 'serve']",
         "    async def reserve(self, server: str) -> None:\n        'Reserve a table to serve.'",
