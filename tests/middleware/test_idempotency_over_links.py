@@ -184,14 +184,15 @@ def test_a_real_server_rejects_an_explicit_key_reused_for_another_call() -> None
     simulate(scenario, seed=1)
 
 
-def test_an_explicit_key_is_not_sent_to_a_server_without_a_cache() -> None:
+@pytest.mark.parametrize("key", ["order 4711", b"order 4711", b"sixteen bytes .."])
+def test_an_explicit_key_is_not_sent_to_a_server_without_a_cache(key: str | bytes) -> None:
     async def scenario(simulation: Simulation) -> None:
         taken: Counter[int] = Counter()
         till(simulation, "shop", taken)
         async with rpcfw.connect("tcp://shop:7000") as client:
-            stub = rpcfw.with_options(client.stub(Till), metadata={":key": "order 4711"})
+            stub = rpcfw.with_options(client.stub(Till), metadata={":key": key})
             with pytest.raises(
-                RpcError, match="has no idempotency cache, so the idempotency key 'order 4711'"
+                RpcError, match=f"has no idempotency cache, so the idempotency key {key!r}"
             ) as caught:
                 await stub.take(1)
             assert (caught.value.code, caught.value.executed) == (Code.FAILED_PRECONDITION, False)
