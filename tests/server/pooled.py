@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import Final
 
 import rpcfw
 
@@ -133,6 +134,8 @@ class SlowToCopy(Work):
 
 @rpcfw.service
 class Weights:
+    weights: Final[bytearray]
+
     def __init__(self) -> None:
         self.weights = bytearray(2 << 20)
 

@@ -11,17 +11,18 @@ import random
 import sys
 import threading
 import types
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import pydantic
 import pytest
 
-from rpcfw._server.processes.object_copy import ObjectCopy
+from rpcfw._server.processes.object_copy import PoolCopy, PoolState
+from rpcfw.errors import InterfaceError
 
 
 def copied(served: object) -> Any:
-    return ObjectCopy.of(served).restore()
+    return PoolCopy(PoolState(served).take()).instance
 
 
 class Session:
@@ -69,6 +70,8 @@ class Loaded:
 
 
 class Reloaded(Loaded):
+    table: Final[np.memmap]
+
     def __getstate__(self) -> str:
         return self.session.model
 
@@ -77,6 +80,8 @@ class Reloaded(Loaded):
 
 
 class Parameterless:
+    weights: Final[bytes]
+
     def __init__(self) -> None:
         self.model = "tiny"
         self.session = Session("tiny")
@@ -175,49 +180,12 @@ def test_an_attribute_that_refers_to_the_service_refers_to_the_copy():
     assert restored.operations["read"].__self__ is restored
 
 
-class Table(dict):
-    pass
-
-
-def test_a_service_that_is_a_dict_keeps_its_items():
-    assert copied(Table(a=1)) == {"a": 1}
-
-
-def test_a_service_that_is_a_dict_is_not_copied_without_its_items():
-    table = Table(a=1)
-    table.connection = threading.local()
-    with pytest.raises(TypeError, match=r"items of Table.*keep the items in an attribute"):
-        copied(table)
-
-
-class Members(set):
-    pass
-
-
-def test_a_service_that_is_a_set_is_not_copied_without_its_items():
-    members = Members("a")
-    members.connection = threading.local()
-    with pytest.raises(TypeError, match="items of Members"):
-        copied(members)
-
-
 @pytest.mark.parametrize(
-    "base", [set, collections.deque, collections.OrderedDict, collections.defaultdict, collections.Counter]
+    "base", [dict, list, set, collections.deque, collections.OrderedDict, collections.Counter]
 )
-def test_a_collection_whose_copy_would_run_its_constructor_is_rejected(base):
-    with pytest.raises(
-        TypeError, match=r"items of Jobs.*runs its constructor.*keep the items in an attribute"
-    ):
+def test_a_service_that_is_a_collection_is_rejected(base):
+    with pytest.raises(InterfaceError, match=r"items of Jobs.*keep the items in an attribute"):
         copied(type("Jobs", (base,), {})())
-
-
-class Backlog(collections.deque):
-    def __reduce__(self):
-        return Backlog, (list(self),)
-
-
-def test_a_collection_that_defines_its_own_copy_is_accepted():
-    assert list(copied(Backlog("ab"))) == ["a", "b"]
 
 
 def test_a_collection_in_an_attribute_keeps_its_items():

@@ -8,14 +8,19 @@ from __future__ import annotations
 from typing import NoReturn
 
 
-class Unavailable:
-    """Replaces an attribute that cannot be pickled or unpickled. Using it raises TypeError."""
+def unpicklable(attribute: str, cause: str) -> str:
+    """Return the error message for an attribute that cannot be pickled or unpickled."""
+    return (
+        f"{attribute} cannot be pickled, so it is unavailable in worker processes ({cause}); create it in an "
+        "@rpcfw.on_process_start method, define __getstate__ and __setstate__, or use @rpcfw.in_thread"
+    )
 
-    def __init__(self, attribute: str, cause: str) -> None:
-        self.__message = (
-            f"{attribute} cannot be pickled, so it is unavailable in worker processes ({cause}); create it in an "
-            "@rpcfw.on_process_start method, define __getstate__ and __setstate__, or use @rpcfw.in_thread"
-        )
+
+class Unavailable:
+    """Replaces an attribute that a pool process cannot receive. Using it raises TypeError with `message`."""
+
+    def __init__(self, message: str) -> None:
+        self.__message = message
 
     def _fail(self, *args: object, **kwargs: object) -> NoReturn:
         raise TypeError(self.__message)

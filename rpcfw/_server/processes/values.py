@@ -20,7 +20,7 @@ from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.result_copy import changed_field, check_computed_values, decode_copy, encode_copy
 from rpcfw._core.tree import Node, node_of
 from rpcfw._core.tree.traits import runs_serializers, runs_validators
-from rpcfw._server.processes.pickled_attributes import PYDANTIC_PRIVATE
+from rpcfw._server.processes.attributes import PYDANTIC_PRIVATE
 from rpcfw.errors import Code, RpcError
 
 _PICKLED = b"\xc1"
