@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+import math
 import uuid
 from collections.abc import AsyncIterator
 from decimal import Decimal
@@ -9,6 +10,7 @@ from typing import Annotated
 
 import httpx
 import msgspec
+import numpy as np
 import pydantic
 import pytest
 import sqlmodel
@@ -179,7 +181,7 @@ class Payment(Table, table=True):
     currency: str = sqlmodel.Field("EUR", max_length=3)
     email: pydantic.EmailStr | None = None
     note: str = sqlmodel.Field("", min_length=1)
-    code: Annotated[str, pydantic.AfterValidator(lambda code: code + "!")] = ""
+    code: Annotated[str, pydantic.AfterValidator(lambda code: code.rstrip("!") + "!")] = ""
     # These only describe the columns. pydantic cannot apply them to such values.
     rate: float | None = sqlmodel.Field(None, max_digits=5, decimal_places=2)
     token: uuid.UUID | None = sqlmodel.Field(None, min_length=36, max_length=36)
@@ -196,7 +198,8 @@ class Payment(Table, table=True):
     @pydantic.field_validator("note")
     @classmethod
     def with_currency(cls, note: str, info: pydantic.ValidationInfo) -> str:
-        return f"{note} {info.data['currency']}"
+        suffix = f" {info.data['currency']}"
+        return note.removesuffix(suffix) + suffix
 
     @pydantic.model_validator(mode="before")
     @classmethod
@@ -242,13 +245,87 @@ async def test_a_loaded_row_is_validated_although_no_column_is_set(scheme):
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)
-async def test_a_new_row_arrives_without_its_id_and_each_validator_runs_once(scheme):
+async def test_a_new_row_arrives_without_its_id_and_its_validators_apply(scheme):
     token = uuid.uuid4()
     sent = Payment(cents=5, note=" tea ", code="a", rate=1.5, token=token, kind=Kind.CARD)
     row = await received(Payment, sent, scheme)
     assert (row.id, row.cents, row.note, row.code) == (None, 5, "tea EUR", "a!")
     assert (row.rate, row.token, row.kind) == (1.5, token, Kind.CARD)
     assert (await received(Payment, Payment(cents=5), scheme)).note == ""  # a default is not validated
+
+
+class Hashed(Table, table=True):
+    id: int | None = sqlmodel.Field(None, primary_key=True)
+    password: str = ""
+    pin: Annotated[str, pydantic.AfterValidator(lambda pin: f"#{pin}")] = ""
+    nickname: str = sqlmodel.Field("", min_length=1)  # an invalid default must not prevent the check
+    before: str = ""
+    after: str = ""
+    history: list[str] = sqlmodel.Field([], sa_type=sqlmodel.JSON)
+    # These follow the error's advice, or reject their own output.
+    skipping: Annotated[str, pydantic.AfterValidator(lambda text: "#" + text.removeprefix("#"))] = ""
+    tags: Annotated[list[str], pydantic.BeforeValidator(lambda text: text.split(","))] = sqlmodel.Field(
+        None, sa_type=sqlmodel.JSON
+    )
+
+    @pydantic.field_validator("password")
+    @classmethod
+    def hash_password(cls, text: str) -> str:
+        return text and f"#{text}"
+
+    @pydantic.field_validator("history", mode="before")
+    @classmethod
+    def extend_in_place(cls, history: list[str]) -> list[str]:
+        history += history
+        return history
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def hash_before(cls, data):
+        return data | {"before": f"#{data['before']}"} if data.get("before") else data
+
+    @pydantic.model_validator(mode="after")
+    def hash_after(self):
+        if self.after:
+            self.after = f"#{self.after}"
+        return self
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("name", ["password", "pin", "before", "after", "history"])
+async def test_a_row_is_rejected_if_a_validator_would_change_it_again(name, scheme):
+    vars(row := Hashed()).update({name: ["secret"] if name == "history" else "secret"})
+    row.model_fields_set.add(name)
+    with pytest.raises(rpcfw.RpcError, match=f"{name}: a validator of Hashed .* already converted") as raised:
+        await received(Hashed, row, scheme)
+    assert raised.value.code is rpcfw.Code.INVALID_ARGUMENT
+    assert "secret" not in raised.value.message
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+async def test_a_row_can_be_sent_back_if_its_validator_skips_converted_values(scheme):
+    row = await received(Hashed, Hashed(skipping="secret"), scheme)
+    assert row.skipping == (await received(Hashed, row, scheme)).skipping == "#secret"
+
+
+async def test_a_validator_need_not_accept_its_own_output():
+    service = service_of(Hashed)
+    async with rpcfw.serve(service, protocols=[Http()]) as server, httpx.AsyncClient(verify=False) as web:
+        url = f"http://127.0.0.1:{server.endpoint.port}/tests.Values/take"
+        assert (await web.post(url, json={"value": {"tags": "a,b"}})).is_success
+    assert service.received[0].tags == ["a", "b"]
+
+
+async def test_nan_and_arrays_do_not_count_as_changed():
+    class Sample(Table, table=True):
+        model_config = {"arbitrary_types_allowed": True}
+
+        name: Annotated[str, pydantic.AfterValidator(str.lower)] = sqlmodel.Field(primary_key=True)
+        mean: float
+        vector: np.ndarray = sqlmodel.Field(sa_type=sqlmodel.PickleType)
+
+    row = await received(Sample, Sample(name="A", mean=math.nan, vector=np.array([1, math.nan])), "tcp")
+    assert (row.name, math.isnan(row.mean), row.vector[0]) == ("a", True, 1)
 
 
 async def test_json_requests_are_validated():

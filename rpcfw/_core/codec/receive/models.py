@@ -45,7 +45,7 @@ from rpcfw._core.codec.receive.defaults import UnsetFields
 from rpcfw._core.codec.receive.explanations import abridged, explain_conversion, explained
 from rpcfw._core.codec.receive.json_literals import exact_encoder
 from rpcfw._core.codec.receive.schema_walker import Aliases, needs_aliases
-from rpcfw._core.codec.receive.tables import request_columns, result_columns
+from rpcfw._core.codec.receive.tables import check_repeatable, request_columns, result_columns
 from rpcfw._core.codec.receive.targets import DataDialect, Placeholder, converter_of
 from rpcfw._core.custom_types import ArrayType, MessageType
 from rpcfw._core.custom_types.message_json import read_message
@@ -445,8 +445,11 @@ class _ModelInput(Walker, msgspec.Struct, frozen=True):
         dialect = _DEFERRED_JSON if self.dialect.is_json else self.dialect
 
         def validate(data: object) -> Any:
-            columns = request_columns(node) if in_request() else result_columns(node)
-            return _columns_validator(columns, dialect)(data)
+            if not in_request():
+                return _columns_validator(result_columns(node), dialect)(data)
+            row = _columns_validator(request_columns(node), dialect)(data)
+            check_repeatable(node, row)
+            return row
 
         known = {key for field in node.fields for key in self.keys_of(field)}
         nullable = {key for field in node.fields if field.node.is_nullable for key in self.keys_of(field)}

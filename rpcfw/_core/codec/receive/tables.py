@@ -10,11 +10,15 @@ the program's validators.
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import decimal
 from collections.abc import Sized
 from typing import Annotated, Any
 
+from rpcfw._core.codec.common.errors import PlacedError
 from rpcfw._core.codec.common.functions import Convert
+from rpcfw._core.codec.common.packing import encode_revealing
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.tree import Entries, Items, Model, Node, Positions, Record, Scalar, Union, node_of, per_node
 from rpcfw._core.tree.classes import decorators_of
@@ -61,9 +65,55 @@ def request_columns(table: Model) -> Node:
     config = table.cls.model_config
     settings = {name: value for name, value in config.items() if name.startswith(_VALIDATION_SETTINGS)}
     types = {field.name: _with_usable_constraints(field.node) for field in table.fields}
-    has_validators = bool(validators) or any(field.node.holds(runs_validators) for field in table.fields)
+    has_validators = bool(validators) or _has_validated_types(table)
     # The table's constructor calls the factories too, so only call them here if a validator may read their values.
     return _columns_model(table, types, validators, settings, calls_factories=has_validators)
+
+
+@per_node
+def _has_validated_types(table: Model) -> bool:
+    return any(field.node.holds(runs_validators) for field in table.fields)
+
+
+def check_repeatable(table: Model, row: Any) -> None:
+    """Raise PlacedError if the validators of a table would change a row again when a caller sends it back.
+
+    Args:
+        table: The table.
+        row: An instance of its `request_columns`.
+    """
+    decorators = decorators_of(table.cls)
+    if not (decorators.field_validators or decorators.model_validators or _has_validated_types(table)):
+        return
+    sent = {name: value for name, value in vars(row).items() if name in row.model_fields_set}
+    try:
+        first = _finished(table, sent)
+        again = request_columns(table).cls.model_validate(copy.deepcopy(first), by_name=True)
+        second = _finished(table, {name: vars(again)[name] for name in first})
+    except Exception:  # the row would be rejected instead of changed
+        return
+    for name in sent:
+        if not _is_same(first[name], second[name]):
+            raise PlacedError(
+                f"a validator of {table.cls.__name__} changes this column each time, so a row that is sent back "
+                "would change; make it skip a value that it has already converted, or convert the value in the method",
+                path=f".{name}",
+            )
+
+
+def _finished(table: Model, columns: dict[str, Any]) -> dict[str, Any]:
+    """Return the values of columns after the model validators that pydantic runs around the table's constructor."""
+    if all(each.info.mode == "before" for each in decorators_of(table.cls).model_validators.values()):
+        return columns
+    row = table.cls.__pydantic_validator__.validate_python(copy.deepcopy(columns), by_name=True)
+    return {name: getattr(row, name) for name in columns}
+
+
+def _is_same(first: object, second: object) -> bool:
+    with contextlib.suppress(ValueError):  # an array has no truth value
+        if first == second:
+            return True
+    return encode_revealing(first) == encode_revealing(second)  # for NaN, arrays and classes without `__eq__`
 
 
 def _columns_model(
