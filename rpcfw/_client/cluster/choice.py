@@ -25,8 +25,9 @@ from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._core.call import Call, CallRouting, RuledCall
 from rpcfw.balancer import Balancer, ConsistentHash, IpHash, RoundRobin, SmoothWeighted, WeightedRandom
 from rpcfw.balancer.derived import Derived
+from rpcfw.balancer.keys import ArgumentKey
 from rpcfw.errors import Code, Origin, RpcError
-from rpcfw.router import Sticky
+from rpcfw.router import Canary, Sticky
 
 _MAX_LISTS = 64
 
@@ -272,6 +273,12 @@ class NodeSelector:
             f"try again in {wait_s:.1f} s",
             {"retry_after_s": wait_s},
         )
+
+
+def argument_keys(*policies: object) -> list[ArgumentKey]:
+    """Return the keys from `by_argument` that some balancers and routers use."""
+    keys = [policy._key for policy in policies if isinstance(policy, ConsistentHash | Sticky | Canary)]
+    return [key for key in keys if isinstance(key, ArgumentKey)]
 
 
 def hashes_keys(balancer: Balancer) -> bool:
