@@ -8,6 +8,7 @@ import functools
 import socket
 import threading
 from collections.abc import AsyncIterator, Iterator
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -245,6 +246,9 @@ class Worker:
 
 class PoolWorker:
     """The code that runs in a pool process. It reports what it sees over a socket, whose other end is its gate."""
+
+    weights: Final[NDArray[np.float64]]
+    cells: Final[object]
 
     def __init__(self):
         self.weights = np.zeros(200_000)
