@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from rpcfw._core import codec as _codec  # noqa: F401  # loads the package before its submodule
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_text
 from rpcfw._core.codec.common.packing import data_converter
