@@ -207,6 +207,7 @@ async def test_the_advice_for_a_program_keeps_its_middleware(
     [
         "def ask():\n    return rpcfw.connect('tcp://127.0.0.1:1', middleware=[check]).stub(Mine)",
         "from rpcfw.auth import BearerToken",
+        "class Login:\n    name: str",
         "import logging\nlogger = logging.getLogger(__name__)",
         "# Run rpcfw.serve(Mine()) in __main__.\nACTIONS = ['cook', 'serve']",
         "    async def reserve(self, server: str) -> None:\n        'Reserve a table to serve.'",
