@@ -6,6 +6,7 @@ import dataclasses
 import datetime
 import decimal
 import enum
+import functools
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -118,7 +119,10 @@ def _may_have(node: Node, path: Sequence[str]) -> bool:
         case Entries():
             return _may_have(node.value, path[1:])
         case Record():
-            return any(field.name == path[0] and _may_have(field.node, path[1:]) for field in node.fields)
+            fields = {field.attribute: field.node for field in node.fields}
+            if path[0] in fields:
+                return _may_have(fields[path[0]], path[1:])
+            return isinstance(getattr(node.cls, path[0], None), property | functools.cached_property)
         case Custom(conversion=MessageType(descriptor=descriptor)):
             for name in path:
                 if descriptor is None or name not in descriptor.fields_by_name:
@@ -148,6 +152,8 @@ def _encoded(data: object) -> bytes:
 def _canonical(value: Any) -> object:
     """Return a value as data for JSON, without the differences that `==` ignores."""
     match value:
+        case _ if type(value) in (str, int):
+            return value
         case enum.Enum():
             return _canonical(value.value)
         case str():
@@ -179,13 +185,14 @@ def _canonical(value: Any) -> object:
 def _canonical_object(value: Any) -> object:
     node = node_of(type(value))
     if isinstance(node, Model):
-        names = [*node.cls.model_fields, *(value.model_extra or ())]
+        names = [field.attribute for field in node.fields if not field.is_excluded]
+        names += value.model_extra or ()
         return {name: _canonical_field(value, name) for name in names}
     if dataclasses.is_dataclass(value):
         names = [field.name for field in dataclasses.fields(value) if field.compare]
         return {name: _canonical(getattr(value, name)) for name in names}
     if isinstance(node, Record):
-        return {field.name: _canonical(getattr(value, field.name)) for field in node.fields}
+        return {field.name: _canonical(getattr(value, field.attribute)) for field in node.fields}
     if isinstance(node, Custom):
         return _canonical(node.conversion.encode(value))
     try:

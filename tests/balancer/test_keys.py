@@ -148,6 +148,26 @@ def test_a_cached_property_is_not_part_of_the_key() -> None:
     assert key(pair("", holder)) == key(pair("", Holder(value=1)))
 
 
+class Account(msgspec.Struct, rename="camel"):
+    user_id: int
+
+    @property
+    def shard(self) -> int:
+        return self.user_id % 4
+
+
+def test_a_renamed_field_keeps_its_key() -> None:
+    assert by_argument("two")(pair("", Account(7))) == b'{"userId":7}'
+
+
+def test_an_excluded_field_is_not_part_of_the_key() -> None:
+    class Search(pydantic.BaseModel):
+        sku: str
+        trace: int = pydantic.Field(exclude=True)
+
+    assert by_argument("two")(pair("", Search(sku="tea", trace=1))) == b'{"sku":"tea"}'
+
+
 class Opaque:
     def __init__(self, text: str) -> None:
         self.text = text
@@ -188,6 +208,8 @@ class Paths:
 
     async def count(self, request: int) -> None: ...
 
+    async def pay(self, account: Account) -> None: ...
+
     async def loose(self, options: dict[str, Any]) -> None: ...
 
 
@@ -205,6 +227,8 @@ API = api_pb2.Api(name="shop", source_context={"file_name": "shop.proto"})
         ("options.user.title", "loose", {"user": "ada"}, None),
         ("request.source_context.file_name", "describe", API, b"shop.proto"),
         ("options.user.id", "loose", {"user": {"id": 7}}, b"7"),
+        ("account.user_id", "pay", Account(7), b"7"),
+        ("account.shard", "pay", Account(7), b"3"),
         ("options.items", "loose", {}, None),
     ],
 )
@@ -230,6 +254,7 @@ async def test_a_dotted_path_reaches_a_field(path, method, value, expected) -> N
         (Keyed, ["user", "one"]),
         (Keyed, ["user.id"]),
         (Paths, ["request.origin.z"]),
+        (Paths, ["account.userId"]),
         (Paths, ["request.source_context.name"]),
     ],
 )
@@ -253,7 +278,7 @@ async def test_a_generic_stub_checks_the_key_but_reflection_needs_none() -> None
         ) as client:
             await (await generic_stub(client, "tests.Paths")).call("count", request=1)
         async with rpcfw.connect(server.endpoint, balancer=ConsistentHash(by_argument("user"))) as client:
-            with pytest.raises(rpcfw.InterfaceError, match="their parameters are options, request"):
+            with pytest.raises(rpcfw.InterfaceError, match="their parameters are account, options, request"):
                 await generic_stub(client, "tests.Paths")
 
 
