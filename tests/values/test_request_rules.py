@@ -1,6 +1,7 @@
 """The rules that only apply to requests: the unknown keys of a closed class, and the constraints of a table."""
 
 import dataclasses
+import datetime
 import enum
 import math
 import uuid
@@ -314,6 +315,51 @@ async def test_a_validator_need_not_accept_its_own_output():
         url = f"http://127.0.0.1:{server.endpoint.port}/tests.Values/take"
         assert (await web.post(url, json={"value": {"tags": "a,b"}})).is_success
     assert service.received[0].tags == ["a", "b"]
+
+
+class Member(Table, table=True):
+    id: int | None = sqlmodel.Field(None, primary_key=True)
+    password: Annotated[str, pydantic.AfterValidator(lambda text: f"#{text}")] = ""
+    pin: Annotated[str, pydantic.AfterValidator(lambda text: f"#{text}")] = sqlmodel.Field("", exclude=True)
+    born: Annotated[datetime.date, pydantic.BeforeValidator(datetime.date.fromisoformat)] | None = None
+    roles: Annotated[list[str], pydantic.BeforeValidator(lambda text: text.split(","))] = sqlmodel.Field(
+        [], sa_type=sqlmodel.JSON
+    )
+    # `list(set(tags))` changes the order too, but at random.
+    tags: Annotated[list[str], pydantic.AfterValidator(lambda tags: tags[::-1])] = sqlmodel.Field(
+        [], sa_type=sqlmodel.JSON
+    )
+    cents: Annotated[int, pydantic.BeforeValidator(lambda euros: round(euros * 100))] = 0
+
+    @pydantic.field_serializer("roles")
+    def join(self, roles: list[str]) -> str:
+        return ",".join(roles)
+
+    @pydantic.field_serializer("cents")
+    def euros(self, cents: int) -> float:
+        return cents / 100
+
+
+@pytest.mark.parametrize(
+    ("row", "is_accepted"),
+    [
+        ({"password": "a", "born": "2000-01-02"}, False),
+        ({"password": "a", "roles": "admin,clerk"}, False),
+        ({"born": "2000-01-02", "roles": "admin,clerk"}, True),
+        ({"cents": 1.5}, True),
+        ({"tags": ["a", "b"]}, True),
+        ({"pin": "1234"}, True),
+    ],
+)
+async def test_a_row_is_checked_in_the_form_that_its_caller_would_receive(row, is_accepted):
+    async with (
+        rpcfw.serve(service_of(Member), protocols=[Http()]) as server,
+        httpx.AsyncClient(verify=False) as web,
+    ):
+        url = f"http://127.0.0.1:{server.endpoint.port}/tests.Values/take"
+        response = await web.post(url, json={"value": row})
+    assert response.is_success == is_accepted
+    assert is_accepted or "password: a validator of Member" in response.text
 
 
 async def test_nan_and_arrays_do_not_count_as_changed():

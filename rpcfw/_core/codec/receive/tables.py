@@ -85,34 +85,52 @@ def check_repeatable(table: Model, row: Any) -> None:
     decorators = decorators_of(table.cls)
     if not (decorators.field_validators or decorators.model_validators or _has_validated_types(table)):
         return
-    sent = {name: value for name, value in vars(row).items() if name in row.model_fields_set}
-    try:
-        first = _finished(table, sent)
-        again = request_columns(table).cls.model_validate(copy.deepcopy(first), by_name=True)
-        second = _finished(table, {name: vars(again)[name] for name in first})
-    except Exception:  # the row would be rejected instead of changed
-        return
-    for name in sent:
-        if not _is_same(first[name], second[name]):
+    # A validator that reads raw input may only accept text, so try both forms in which a row can return.
+    for mode in ("python", "json"):
+        try:
+            changed = _changed_columns(table, row, mode)
+        except Exception:  # in this form, the row would be rejected instead of changed
+            continue
+        if changed:
             raise PlacedError(
                 f"a validator of {table.cls.__name__} changes this column each time, so a row that is sent back "
-                "would change; make it skip a value that it has already converted, or convert the value in the method",
-                path=f".{name}",
+                "would change; make it skip a value that it has already converted, or set the value in the method",
+                path=f".{changed[0]}",
             )
+        return
 
 
-def _finished(table: Model, columns: dict[str, Any]) -> dict[str, Any]:
-    """Return the values of columns after the model validators that pydantic runs around the table's constructor."""
-    if all(each.info.mode == "before" for each in decorators_of(table.cls).model_validators.values()):
-        return columns
-    row = table.cls.__pydantic_validator__.validate_python(copy.deepcopy(columns), by_name=True)
-    return {name: getattr(row, name) for name in columns}
+def _changed_columns(table: Model, row: Any, mode: str) -> list[str]:
+    """Return the columns that change if a row is serialized as a result, and validated again."""
+    sent = _given_columns(row)
+    names = [field.name for field in table.fields if field.name in sent and not field.is_excluded]
+    first = _as_received(table, row)
+    serialize = type(first).__pydantic_serializer__.to_python
+    returned = serialize(first, mode=mode, include={*names}, by_alias=False, warnings=False)
+    second = _as_received(table, request_columns(table).cls.model_validate(sent | returned, by_name=True))
+    return [name for name in names if not _is_same(getattr(first, name), getattr(second, name))]
+
+
+def _given_columns(row: Any) -> dict[str, object]:
+    """Return a copy of the columns that are set, because a validator can modify its input."""
+    return copy.deepcopy({name: value for name, value in vars(row).items() if name in row.model_fields_set})
+
+
+def _as_received(table: Model, row: Any) -> Any:
+    """Convert a row of `request_columns` to the table's class, if only that has some validators or serializers."""
+    decorators = decorators_of(table.cls)
+    has_later_validators = any(each.info.mode != "before" for each in decorators.model_validators.values())
+    if has_later_validators or decorators.field_serializers or decorators.model_serializers:
+        return table.cls.__pydantic_validator__.validate_python(_given_columns(row), by_name=True)
+    return row
 
 
 def _is_same(first: object, second: object) -> bool:
     with contextlib.suppress(ValueError):  # an array has no truth value
         if first == second:
             return True
+    if isinstance(first, list) and isinstance(second, list):  # `list(set(tags))` has no stable order
+        return sorted(map(encode_revealing, first)) == sorted(map(encode_revealing, second))
     return encode_revealing(first) == encode_revealing(second)  # for NaN, arrays and classes without `__eq__`
 
 
