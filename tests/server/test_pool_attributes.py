@@ -157,6 +157,13 @@ def test_a_process_keeps_its_own_values_until_the_server_changes_them():
     assert current().lazy == "assigned"
 
 
+def test_a_new_object_replaces_the_one_that_a_process_has_filled():
+    current = follow(served := Service(cache={}))
+    current().cache["tea"] = 119
+    served.cache = {}
+    assert current().cache == {}
+
+
 def test_a_call_that_arrives_late_does_not_bring_back_older_values():
     state = PoolState(served := Service(tax=19))
     copy = PoolCopy(state.take())
@@ -223,8 +230,15 @@ def test_an_attribute_fails_on_use_while_it_cannot_be_copied(value):
 def test_a_recreated_attribute_fails_on_use_once_the_server_has_replaced_it():
     current = follow(served := Reloaded("tiny"))
     served.session = type(served.session)("large")
-    with pytest.raises(TypeError, match=r"Reloaded\.session cannot be pickled"):
+    with pytest.raises(TypeError, match=r"Reloaded\.session cannot be pickled.*Final"):
         _ = current().session.model
+
+
+def test_a_final_attribute_stays_as_the_process_has_created_it():
+    current = follow(served := FinalWords(words=None))
+    current().words = {"tea": 3}
+    served.words = threading.local()
+    assert current().words == {"tea": 3}
 
 
 class Counted:
@@ -246,6 +260,25 @@ def test_an_attribute_that_grows_large_fails_on_use_and_is_not_pickled_again():
     assert Counted.pickles == pickles
     served.cache = [1]
     assert current().cache == [1]
+
+
+def test_an_attribute_that_could_not_be_pickled_at_startup_is_not_pickled_again():
+    current = follow(Service(clients=[Counted(), threading.local()]))
+    pickles = Counted.pickles
+    current()
+    assert Counted.pickles == pickles
+
+
+@pytest.mark.parametrize("create", [str, lambda numbers: bytes(len(numbers)), tuple, frozenset])
+def test_a_large_value_that_cannot_change_needs_no_annotation(create):
+    value = create([*range(MAX_COMPARED_BYTES)])
+    current = follow(served := Service(words=value))
+    assert current().words == value
+    served.words = create([*range(MAX_COMPARED_BYTES + 1)])
+    with pytest.raises(TypeError, match="larger than 8 KiB"):
+        len(current().words)
+    with pytest.raises(rpcfw.InterfaceError, match="larger than 8 KiB"):
+        follow(Service(words=(value, [])))
 
 
 @rpcfw.service

@@ -12,7 +12,8 @@ def unpicklable(attribute: str, cause: str) -> str:
     """Return the error message for an attribute that cannot be pickled or unpickled."""
     return (
         f"{attribute} cannot be pickled, so it is unavailable in worker processes ({cause}); create it in an "
-        "@rpcfw.on_process_start method, define __getstate__ and __setstate__, or use @rpcfw.in_thread"
+        "@rpcfw.on_process_start method, define __getstate__ and __setstate__, or use @rpcfw.in_thread. If processes "
+        "do not need the server's later changes to it, annotate it as Final in the class"
     )
 
 
