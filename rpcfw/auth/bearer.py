@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import functools
 import math
@@ -86,8 +85,7 @@ class BearerToken:
         self._token_metadata = b""
         self._token_text = ""
         self._renew_at = self._expires_at = -math.inf
-        self._discarded_at = -math.inf
-        self._needs_replacement = False
+        self._replaced_at = -math.inf
         self._source: Refreshed[str | Token] | None = None
         self._file: FollowedFile[str] | None = None
         if isinstance(token, Path):
@@ -132,15 +130,12 @@ class BearerToken:
                     )
                 return result
             except RpcError as error:
-                self._discard(sent, error)
-                may_retry = (
-                    _is_unauthenticated(error) and error.executed is False and call.method.kind is _UNARY
-                )
-                if not may_retry:
+                if not _is_token_rejection(error):
+                    self._discard(sent, error)
                     raise
-                if self._token_text == sent:
-                    await self._replace(call)
-                if self._token_text == sent:
+                # The token is replaced after any kind of call, but only a unary call is retried.
+                has_new_token = await self._replace(call, sent)
+                if not has_new_token or call.method.kind is not _UNARY:
                     raise
             return await handler(self._with_token(call))
 
@@ -164,34 +159,44 @@ class BearerToken:
         now = wall_clock()
         if now >= self._expires_at:
             await self._source.wait(call)
-        elif self._needs_replacement:
-            # A method can raise UNAUTHENTICATED for its own reasons, so the old token is better than none.
-            with contextlib.suppress(RpcError):
-                await self._replace(call)
         elif now >= self._renew_at:
             self._renew_at = now + _REPLACE_INTERVAL_S  # delay the next attempt in case this one fails
             self._source.begin()
 
-    def _discard(self, sent: str, error: BaseException | None) -> None:
-        """Make the next call look for a new token, if a call with the current one has failed with UNAUTHENTICATED."""
-        if not _is_unauthenticated(error) or self._token_text != sent:
-            return
+    async def _replace(self, call: Call, rejected: str) -> bool:
+        """Try to replace a bearer token that the server rejected.
+
+        Returns True if a new token is available.
+        """
         now = asyncio.get_running_loop().time()
-        if now - self._discarded_at >= _REPLACE_INTERVAL_S:
-            self._discarded_at = now
-            self._needs_replacement = True
+        if self._token_text != rejected:  # another call has already replaced it
+            return True
+        if now - self._replaced_at >= _REPLACE_INTERVAL_S:
+            self._replaced_at = now
             if self._file is not None:
                 self._file.force_check()
-
-    async def _replace(self, call: Call) -> None:
-        """Wait for the replacement of a discarded token. Raises RpcError if it cannot be fetched."""
-        if self._file is not None:
-            self._read(self._file)
-        elif self._source is not None and (self._needs_replacement or self._source.is_fetching):
-            try:
+                self._read(self._file)
+            elif self._source is not None:
                 await self._source.wait(call)
-            finally:
-                self._needs_replacement = False
+        elif self._source is not None and self._source.is_fetching:
+            await self._source.wait(call)  # another rejected call is already fetching a token
+        return self._token_text != rejected
+
+    def _discard(self, sent: str, error: BaseException | None) -> None:
+        """Look for a new token if a call that is not retried has failed with UNAUTHENTICATED."""
+        if not isinstance(error, RpcError) or error.code is not Code.UNAUTHENTICATED:
+            return
+        now = asyncio.get_running_loop().time()
+        if self._token_text != sent or now - self._replaced_at < _REPLACE_INTERVAL_S:
+            return
+        self._replaced_at = now
+        if self._file is not None:
+            self._file.force_check()
+        elif _is_token_rejection(error):
+            self._expires_at = -math.inf  # the next call waits for a new token
+        elif self._source is not None:
+            # The method may have raised the error for a user's wrong password, so calls keep the old token meanwhile.
+            self._source.begin()
 
     def _read(self, file: FollowedFile[str]) -> None:
         if self._token_text:  # after the first read, an invalid file leaves the previous token in use
@@ -219,7 +224,6 @@ class BearerToken:
         if not value or not value.isprintable():
             raise ValueError("the token must be a single, non-empty line of text; for a file, pass its Path")
         self._token_text = value
-        self._needs_replacement = False
         self._token_metadata = pack_metadata({"authorization": f"Bearer {self._token_text}"})
         self._expires_at = expires_at
         self._renew_at = (
@@ -263,5 +267,6 @@ def _lifetime_s(token: Token, now: float) -> float:
     return lifetime_s
 
 
-def _is_unauthenticated(error: BaseException | None) -> bool:
-    return isinstance(error, RpcError) and error.code is Code.UNAUTHENTICATED
+def _is_token_rejection(error: BaseException | None) -> bool:
+    """Return whether the server has rejected the credentials before running the method, so that a retry is safe."""
+    return isinstance(error, RpcError) and error.code is Code.UNAUTHENTICATED and error.executed is False

@@ -245,9 +245,11 @@ async def test_a_call_that_may_have_run_is_not_retried_but_its_token_is_replaced
     send = BearerToken(issuer)(server)
     for _ in range(3):
         await fail_once(send, method)
+        await asyncio.sleep(1)
     assert server.seen == ["1", "2", "2"]
     await asyncio.sleep(11)
     await fail_once(send, method)
+    await asyncio.sleep(1)
     assert await asyncio.gather(send(call()), send(call())) == ["3", "3"]
 
 
@@ -262,7 +264,11 @@ async def test_a_rejected_token_stays_in_use_if_no_other_can_be_fetched(
     await fail_once(send, method)
     server.wrong.clear()  # the method raised the error for a reason of its own
     issuer.fails = 100
-    assert [await send(call()) for _ in range(3)] == ["1"] * 3
+    began = asyncio.get_running_loop().time()
+    assert await send(call()) == "1"
+    assert asyncio.get_running_loop().time() == began  # in virtual time, so the call has not waited
+    await asyncio.sleep(60)
+    assert await send(call()) == "1"
     assert caplog.text.count("could not be fetched") == 3
 
 
