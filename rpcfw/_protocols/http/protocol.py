@@ -160,18 +160,20 @@ class Http(HttpProtocol):
                     warn_once(problem)
 
     def _operations(self, method: MethodSpec) -> list[HttpOperation]:
-        operations = operations_of(method, self._proto_json) if self.exposes(method) else ()
+        operations = [*operations_of(method, self._proto_json)] if self.exposes(method) else []
         served = [each for each in operations if each.is_rest or not self.rest_only]
         if method.service == HEALTH:
             hidden = hidden_services(self._host.specs, self._specs)
             served = [dataclasses.replace(each, hidden_services=hidden) for each in served]
-        return [dataclasses.replace(each, cancel_on_disconnect=self._cancels(each)) for each in served]
-
-    def _cancels(self, operation: HttpOperation) -> bool:
-        """Return whether a disconnect cancels an operation. Any verb but GET may be between two changes."""
-        if self._cancel_on_disconnect is None:
-            return operation.verb == "GET"
-        return self._cancel_on_disconnect
+        if (cancels := self._cancel_on_disconnect) is not None:
+            return [dataclasses.replace(each, cancel_on_disconnect=cancels) for each in served]
+        # Cancelling a write could leave it half done. A method whose routes are all GET only reads, also if it is
+        # called with POST /Service/method.
+        only_reads = {each.verb for each in operations if each.is_rest} == {"GET"}
+        return [
+            dataclasses.replace(each, cancel_on_disconnect=only_reads or each.verb == "GET")
+            for each in served
+        ]
 
     def _document(
         self, specs: Sequence[ServiceSpec], middleware: Sequence[Any], title: str | None = None

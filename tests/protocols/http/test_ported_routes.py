@@ -378,7 +378,8 @@ async def test_a_complete_request_finishes_after_its_client_disconnects(data, ou
     [
         ({}, "POST /orders", False),
         ({}, "DELETE /orders", False),
-        ({}, "POST /Orders/poll", False),
+        ({}, "POST /Orders/place", False),
+        ({}, "POST /Orders/poll", True),
         ({}, "GET /orders", True),
         ({}, "HEAD /orders", True),
         ({"cancel_on_disconnect": True}, "POST /orders", True),
