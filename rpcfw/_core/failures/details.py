@@ -10,6 +10,8 @@ DOWNSTREAM: Final = "rpcfw_downstream"
 """Marks a `retry_after_s` that comes from a handler's client, such as its open breaker, and not from the handler."""
 UNDECLARED: Final = "rpcfw_undeclared"
 """Marks the error of a saga's step whose message only names the class of an undeclared exception."""
+INVALID_ITEM: Final = "rpcfw_invalid_item"
+"""Marks the rejection of an item of a client stream. Its message quotes the item, although the handler has started."""
 UNKNOWN_ARGUMENT: Final = "unknown_argument"
 """The name of a parameter that a call sets, and that its server lacks."""
 

@@ -15,7 +15,7 @@ from typing import TypeGuard
 from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.msgpack import is_sent_as_it_is
-from rpcfw._core.failures.details import DOWNSTREAM, UNDECLARED, WAITED
+from rpcfw._core.failures.details import DOWNSTREAM, INVALID_ITEM, UNDECLARED, WAITED
 from rpcfw._core.failures.public import DOWNSTREAM_VIEWS, PublicView, internal, public_view, with_view
 from rpcfw._core.failures.statuses import translated
 from rpcfw._core.idempotency_keys import is_lost_call
@@ -136,7 +136,9 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
 
 def _quotes_arguments(error: RpcError) -> bool:
     """Return whether another server has rejected the arguments of a call, which may include a secret."""
-    return error.origin is Origin.REMOTE and error.code is Code.INVALID_ARGUMENT and error.executed is False
+    if error.origin is not Origin.REMOTE or error.code is not Code.INVALID_ARGUMENT:
+        return False
+    return error.executed is False or INVALID_ITEM in error.details
 
 
 def _with_detail(error: RpcError, name: str, value: object) -> RpcError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import AsyncIterator
 from typing import Annotated, Any
 
 import pydantic
@@ -99,6 +100,12 @@ class Fraud:
     async def check(self, api_key: Annotated[str, pydantic.Field(pattern="^v2_")], cents: int) -> None:
         raise RpcError(Code.INVALID_ARGUMENT, f"{cents} cents are too few")
 
+    async def check_all(
+        self, api_keys: AsyncIterator[Annotated[str, pydantic.Field(pattern="^v2_")]]
+    ) -> None:
+        async for _ in api_keys:
+            pass
+
 
 @rpcfw.service("tests.Shop")
 class Shop:
@@ -108,8 +115,14 @@ class Shop:
     async def buy(self) -> None:
         await self._fraud.check(self._api_key, 5)
 
+    async def buy_all(self) -> None:
+        async def api_keys() -> AsyncIterator[str]:
+            yield self._api_key
 
-async def error_of_shop(api_key: Any, query: str = "", **options: Any) -> RpcError:
+        await self._fraud.check_all(api_keys())
+
+
+async def error_of_shop(api_key: Any, query: str = "", method: str = "buy", **options: Any) -> RpcError:
     async with (
         rpcfw.serve(Fraud(), protocols=[Grpc(reflection=False)]) as fraud,
         rpcfw.connect(f"{fraud.endpoint.address}{query}", **options) as backend,
@@ -117,7 +130,7 @@ async def error_of_shop(api_key: Any, query: str = "", **options: Any) -> RpcErr
         rpcfw.connect(shop.endpoint) as client,
     ):
         with pytest.raises(RpcError) as caught:
-            await client.stub(Shop).buy()
+            await getattr(client.stub(Shop), method)()
     return caught.value
 
 
@@ -134,3 +147,11 @@ async def test_a_caller_does_not_see_an_argument_that_a_backend_rejects(api_key,
 @pytest.mark.parametrize("query", ["", "?protocol=grpc"])
 async def test_an_invalid_argument_that_the_method_of_a_backend_reports_is_forwarded(query):
     assert (await error_of_shop("v2_secret", query)).message == "5 cents are too few"
+
+
+@pytest.mark.parametrize("query", ["", "?protocol=grpc"])
+@pytest.mark.parametrize("api_key", ["v1_secret", ["v2_secret"]], ids=["constraint", "type"])
+async def test_a_caller_does_not_see_a_stream_item_that_a_backend_rejects(api_key, query, caplog):
+    error = await error_of_shop(api_key, query, "buy_all")
+    assert error.message == "tests.Shop/buy_all: a downstream call failed; see the server's log for details"
+    assert "a downstream call failed: INVALID_ARGUMENT" in caplog.text
