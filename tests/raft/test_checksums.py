@@ -11,9 +11,10 @@ from collections import deque
 from decimal import Decimal
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Annotated, Any
 from unittest import mock
 
+import pydantic
 import pytest
 
 import rpcfw
@@ -80,6 +81,15 @@ def test_an_untyped_result_without_excluded_fields_is_compared_with_earlier_rele
     for checksums in RELEASED.values():
         with pytest.raises(Diverged):
             record(machine, checksums["any"], entry=0)
+
+
+@pydantic.dataclasses.dataclass
+class Card:
+    number: Annotated[str, pydantic.PlainSerializer(lambda number: "*" + number[-2:], when_used="json")]
+
+
+def test_an_untyped_result_with_a_json_mask_replays_from_0_12() -> None:
+    record(machine_after(dict[str, Any], {"card": Card("4111")}), "5f1ad200 f334adf9", entry=0)
 
 
 Unresolvable = dataclasses.make_dataclass("Unresolvable", [("a", "Missing")])

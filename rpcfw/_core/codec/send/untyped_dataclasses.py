@@ -164,6 +164,14 @@ def _has_json_serializer(schema: object) -> bool:
     return isinstance(schema, list | tuple) and any(map(_has_json_serializer, schema))
 
 
+@per_class
+def _has_json_serializers(cls: type) -> bool:
+    """Return whether a class is a pydantic dataclass with a serializer for JSON, or inherits from one."""
+    return hides_fields(cls) and _has_json_serializer(getattr(cls, "__pydantic_core_schema__", None))
+
+
+has_json_mask = DataclassReplacer(_has_json_serializers, same, enters_models=True).finds
+"""Return whether a value contains a pydantic dataclass with a serializer for JSON."""
 _dump_data = then(_dump_dataclass, with_prefixes)
 FOR_MSGPACK = DataclassReplacer(hides_fields, _dump_dataclass, enters_models=True)
 FOR_DATA = DataclassReplacer(hides_fields, _dump_data, enters_models=True)
