@@ -2,7 +2,8 @@
 
 The current shares are measured if there are statistics. To estimate the others, the client's routing code selects the
 permitted instances, which share the calls by weight. A balancer that considers latency or load deviates from the
-weights, and is expected to do so as long as it stays. The console cannot know a client's own balancer and routers.
+weights. The estimate keeps that deviation, unless the new rules select another balancer.
+The console cannot know a client's own balancer and routers.
 """
 
 from __future__ import annotations
@@ -20,8 +21,6 @@ _MAX_ROWS = 20
 _MAX_ROUTED_TABLES = 5
 _DEFAULT_BALANCER = "the default (power_of_two)"
 _IGNORING_LOAD = ("round_robin", "smooth_weighted", "weighted_random")
-_MIN_BIAS = 1e-6
-"""An instance without calls must still get them if no other one is left."""
 
 Shares = Mapping[str | None, float]
 """The share of each address, from 0 to 1. The key None has the calls that fail."""
@@ -79,12 +78,13 @@ def compare_shares(
     title = "Calls without a route or tag" if routed else "All calls"
     estimated = _shares(old_run, ordinary, {})
     measured = _measured(old_run, rates, failing=estimated.get(None, 0.0))
-    if measured and samples([old], instances) == [ordinary]:
-        bias: Shares = {}
-        if _balancer(old_run) == _balancer(new_run) and _balancer(new_run) not in _IGNORING_LOAD:
-            bias = {
-                each: max(measured[each] / share, _MIN_BIAS) for each, share in estimated.items() if share
-            }
+    has_only_ordinary_calls = samples([old], instances) == [ordinary]
+    if measured and has_only_ordinary_calls:
+        bias = {each: measured[each] / share for each, share in estimated.items() if share}
+        keeps_bias = _balancer(old_run) == _balancer(new_run) and _balancer(new_run) not in _IGNORING_LOAD
+        # An instance without calls may just have been restored, so its share says nothing about its speed.
+        if not (keeps_bias and all(bias.values())):
+            bias = {}
         return [
             *tables,
             _table(title, measured, _shares(new_run, ordinary, bias), addresses, is_measured=True),
@@ -111,7 +111,7 @@ def balancer_change(
 
 
 def _balancer(run: DryRun) -> str:
-    """Return the balancer of a client that has not chosen its own. A weight rule replaces two of the balancers."""
+    """Return the balancer of a client that has not chosen its own. A weight rule can select `weighted_random`."""
     enabled = [each.endpoint.address for each in run.live if not run.routing.excludes(each)]
     if any(map(run.table.weight.get, enabled)) and run.table.balancer in (
         None,

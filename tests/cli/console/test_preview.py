@@ -315,3 +315,12 @@ def test_a_large_preview_lists_the_largest_changes():
     assert "mem://77" in [each.address for each in table.rows]
     assert (len(table.rows), table.omitted) == (20, 80)
     assert len(shares_of(listed, {"by_tag": "tag"})) == 6
+
+
+def test_an_instance_without_measured_calls_is_estimated_by_its_weight():
+    entries = [InventoryEntry(each, SERVING) for each in registrations("slow", "restored")]
+    [table] = compare_shares(SERVICE, Rules(), Rules(), entries, {"mem://slow": 50.0, "mem://restored": 0.0})
+    assert {(row.address, row.before, row.after) for row in table.rows} == {
+        ("mem://slow", 1.0, 0.5),
+        ("mem://restored", 0.0, 0.5),
+    }
