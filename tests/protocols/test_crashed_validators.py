@@ -28,6 +28,8 @@ ERRORS = {
     "key": KeyError,
     "type": TypeError,
     "value": ValueError,
+    "assertion": AssertionError,
+    "division": ZeroDivisionError,
     "http": functools.partial(HTTPException, 409),
 }
 
@@ -176,12 +178,12 @@ async def port_of(kind: str, caplog: pytest.LogCaptureFixture) -> AsyncIterator[
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("caller", CALLERS)
 @pytest.mark.parametrize("kind", CLASSES)
-@pytest.mark.parametrize("error", ["key", "type", "value"])
+@pytest.mark.parametrize("error", ["key", "type", "value", "assertion", "division"])
 async def test_only_the_text_of_a_rejection_reaches_the_caller(caller, kind, error, caplog):
     async with port_of(kind, caplog) as port:
         answer = await CALLERS[caller](port, error)
     # As in msgspec, `__post_init__` may reject its input with TypeError.
-    if error == "value" or (error, kind) == ("type", "post init"):
+    if error in ("value", "assertion") or (error, kind) == ("type", "post init"):
         assert TEXT in answer
         assert not caplog.records
         return

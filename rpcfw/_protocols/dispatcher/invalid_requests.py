@@ -25,7 +25,7 @@ def decoding_error(path: str, error: RpcError, cause: Exception) -> RpcError:
     if not isinstance(cause, MessageError) or cause.failure is None:
         return error
     failure = cause.failure
-    chosen = translated(failure)
+    chosen = translated(failure)  # a new error for an `HTTPException`; an `RpcError` counts as a crash
     if isinstance(chosen, RpcError) and chosen is not failure:
         chosen.executed = error.executed
         return chosen

@@ -6,6 +6,7 @@ A peer can cause errors at will, so the work is limited.
 
 from __future__ import annotations
 
+import decimal
 import json
 import re
 from collections.abc import Callable, Sequence
@@ -44,6 +45,8 @@ _MISSING_FIELD = re.compile(r"missing required field `([^`]+)`|\b(\w+): Field re
 """Matches the name of a missing field, in the words of msgspec or pydantic."""
 _FIRST_MAP = re.compile(r"^((?:: )?(?:\[[^{]*)?)\{[^}].*")
 """Matches a shown value that is a map or a list with one, and captures the text before that map."""
+_REJECTIONS = (ValueError, AssertionError, OverflowError, decimal.DecimalException, msgspec.MsgspecError)
+"""The exceptions by which a validator or a library rejects a value. Any other one is a crash."""
 _MAX_PATH_LENGTH = 1 << 16
 _TOO_DEEP = "the message is nested too deeply; flatten it or send it as a stream"
 _MAX_SEARCHED_BYTES = 1 << 20
@@ -110,7 +113,7 @@ def explain_decoding(error: Exception, data: Buffer, decode: Convert, node: Node
         values = [_input_of(problem) for problem in problems]
         text = "; ".join(f"{place}, got {value}" for place, value in zip(places, values, strict=True))
         return MessageError(text, "; ".join(places))
-    if isinstance(error, ValueError | ArithmeticError | msgspec.MsgspecError):
+    if isinstance(error, _REJECTIONS):
         return MessageError(f"failed to decode the message: {_without_path(error)}")
     return crash(error)
 
