@@ -147,7 +147,7 @@ def after_reply[**P](function: Callable[P, object], /, *args: P.args, **kwargs: 
     with detached():
         variables = contextvars.copy_context()
     variables.run(_background_dispatcher.set, dispatcher)
-    # Inside `detached`, the metadata is None. It stays so, because `OnBehalf` must not forward the caller either.
+    # `OnBehalf` forwards the caller unless this is None, as it is in work that has used `detached`.
     variables.run(background_metadata.set, incoming_metadata() if call else background_metadata.get())
 
     def start() -> None:
@@ -167,7 +167,8 @@ def _start_after(context: ServerContext | None, start: Callable[[], None]) -> No
         start()
     else:
         context.pending_work().starts.append(start)
-        # The handler's task starts the work when it ends, which can be after the response.
+        # The handler's task starts the work when it ends, which can be after the response. An eager handler
+        # has no `context.task` until it first suspends.
         _add_to_request(context.task or asyncio.current_task())
 
 

@@ -92,7 +92,7 @@ class FollowedFile[T]:
         try:
             value = self._parse(self.path.read_bytes())
         except (OSError, ValueError) as error:
-            self._invalid_since = min(self._invalid_since, _invalid_since(self.path, error))
+            self._invalid_since = min(self._invalid_since, _time_of_change(self.path, error))
             if isinstance(error, OSError):
                 raise ValueError(f"cannot read {self.path}: {error.strerror}") from None
             raise ValueError(f"failed to load {self.path}: {error}") from None
@@ -131,8 +131,8 @@ class FollowedFile[T]:
         self._checked_at = -math.inf
 
 
-def _invalid_since(path: Path, error: OSError | ValueError) -> float:
-    """Return the latest Unix time at which a file can have become missing or invalid. Infinity if it may be valid."""
+def _time_of_change(path: Path, error: OSError | ValueError) -> float:
+    """Return the Unix time at which a file became missing or invalid, or infinity if it is not at fault."""
     if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
         return math.inf
     now = time.time()

@@ -147,7 +147,7 @@ class ProtoFileBuilder:
         input_type = self._type(request, f"{method.path} request", f"{name}Request")
         output_type = self._type(result, f"{method.path} response", f"{name}Response")
         if not result.name and any(member.is_nullable for member in result.members):
-            # A version that returns nothing satisfies this one.
+            # An absent value is read as None, so the other version may return nothing.
             self.required.discard(f"{output_type.removeprefix(self._prefix)}.value")
         return {
             "input_type": input_type,

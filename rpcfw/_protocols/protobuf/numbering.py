@@ -45,7 +45,7 @@ _MOVED: Final = (
 )
 _RETYPED: Final = (
     "the client and the server do not agree on the type of {}; keep its type, and add a field or a parameter with a "
-    "default for the new one"
+    "default for the new one. The type of a collection also changes if it allows None, or has a nonempty default"
 )
 _MISSING: Final = "the {} requires {}, which the {} lacks; give it a default until both have it"
 _UNLISTED: Final = "a field after about the first 250"

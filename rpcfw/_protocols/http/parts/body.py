@@ -110,7 +110,7 @@ class BodyReader:
             raise self._plan.decoding_error(error, body) from None
 
     def name_error(self, body: bytes, is_msgpack: bool) -> MessageError | None:
-        """Return an error that lists the parameters, unless a body is an object that only has their names."""
+        """Return an error that lists the parameters if a body has another key, or is not an object."""
         names = tuple(self._identifiers)
         library = msgspec.msgpack if is_msgpack else msgspec.json
         try:
