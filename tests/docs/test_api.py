@@ -53,9 +53,10 @@ def is_public(path: str) -> bool:
 
 
 def removed_names() -> str:
-    """Return the text of the first column of the changelog's tables, which has the removed names."""
+    """Return the text of the first column of the changelog's tables of removed names."""
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    return "\n".join(_FIRST_CELL.findall(changelog))
+    sections = re.findall(r"(?ms)^### Removed names$.*?(?=^##)", changelog)
+    return "\n".join(_FIRST_CELL.findall("".join(sections)))
 
 
 def resolves(path: str) -> bool:

@@ -128,7 +128,8 @@ async def test_a_call_whose_connection_is_lost_commits_the_result_for_its_retry(
             return [7]
 
     service, middleware = Slow(), [commit, one_tenant_cache()]
-    async with rpcfw.serve(service, middleware=middleware, protocols=[Http()]) as server, asyncio.timeout(30):
+    http = Http(cancel_on_disconnect=True)
+    async with rpcfw.serve(service, middleware=middleware, protocols=[http]) as server, asyncio.timeout(30):
 
         async def post():
             reader, writer = await asyncio.open_connection("127.0.0.1", server.endpoint.port)

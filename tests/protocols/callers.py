@@ -24,7 +24,7 @@ class DeclaredError(Exception):
 class HttpCaller:
     """Calls methods as JSON over HTTP/1.1. Use it with `async with`."""
 
-    protocol = Http
+    protocol = staticmethod(lambda: Http(cancel_on_disconnect=True))  # as the other protocols do
 
     def __init__(self, endpoint, transports=None):
         self._address, self._connections = (endpoint, transports), []

@@ -8,6 +8,7 @@ import logging
 import random
 import re
 import sys
+from unittest import mock
 
 import aiohttp
 import fastapi
@@ -16,6 +17,8 @@ import msgspec
 
 import rpcfw
 from rpcfw._core.codec import MessageError, plan_of
+from rpcfw._core.codec.receive import models
+from rpcfw._core.codec.receive.tables import check_repeatable
 from rpcfw._core.result_copy import decode_copy, encode_copy
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
@@ -90,12 +93,19 @@ def _summary(error):
     return " ".join(re.sub(r"'.*?'|\S*[\d\[]\S*", "", sentences[-1]).split()[:7])
 
 
+def check_repeatable_unrecorded(table, row):
+    """Run the check of a table's row, without counting the validators and serializers that it repeats."""
+    with side.set("check"):
+        check_repeatable(table, row)
+
+
 class Peers:
     """A server with a client for each protocol."""
 
     @classmethod
     async def start(cls, stack, programs, log):
         self, http = cls(), Http()
+        stack.enter_context(mock.patch.object(models, "check_repeatable", check_repeatable_unrecorded))
         side.set("server")  # the server's tasks and callbacks inherit it
         services = [program.module.Values() for program in programs]
         serving = rpcfw.serve(

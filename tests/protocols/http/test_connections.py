@@ -305,7 +305,8 @@ async def test_context_variables_do_not_leak_into_later_requests(sockets):
     ids=["unary", "full window"],
 )
 async def test_a_disconnect_cancels_the_handler(sockets, data):
-    async with serving(service := Service(), **sockets) as site, asyncio.timeout(20):
+    http = Http(cancel_on_disconnect=True)
+    async with serving(service := Service(), http=http, **sockets) as site, asyncio.timeout(20):
         connection = await site.send(data)
         await service.started.wait()
         await until(lambda: not connection.link.get_write_buffer_size())
