@@ -331,6 +331,9 @@ class Member(Table, table=True):
     )
     cents: Annotated[int, pydantic.BeforeValidator(lambda euros: round(euros * 100))] = 0
 
+    card: Annotated[str, pydantic.PlainSerializer(lambda number: "*" + number[-4:])] = ""
+    score: Annotated[float, pydantic.PlainSerializer(lambda score: round(score, 1))] = 0.0
+
     @pydantic.field_serializer("roles")
     def join(self, roles: list[str]) -> str:
         return ",".join(roles)
@@ -349,6 +352,7 @@ class Member(Table, table=True):
         ({"cents": 1.5}, True),
         ({"tags": ["a", "b"]}, True),
         ({"pin": "1234"}, True),
+        ({"card": "41111111", "score": 1.234}, True),
     ],
 )
 async def test_a_row_is_checked_in_the_form_that_its_caller_would_receive(row, is_accepted):

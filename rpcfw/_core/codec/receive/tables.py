@@ -101,14 +101,18 @@ def check_repeatable(table: Model, row: Any) -> None:
 
 
 def _changed_columns(table: Model, row: Any, mode: str) -> list[str]:
-    """Return the columns that change if a row is serialized as a result, and validated again."""
+    """Return the columns that differ between a row's result, and its result after the caller has sent that back."""
     sent = _given_columns(row)
-    names = [field.name for field in table.fields if field.name in sent and not field.is_excluded]
-    first = _as_received(table, row)
-    serialize = type(first).__pydantic_serializer__.to_python
-    returned = serialize(first, mode=mode, include={*names}, by_alias=False, warnings=False)
-    second = _as_received(table, request_columns(table).cls.model_validate(sent | returned, by_name=True))
-    return [name for name in names if not _is_same(getattr(first, name), getattr(second, name))]
+    names = {field.name for field in table.fields if field.name in sent and not field.is_excluded}
+
+    def result_of(columns: Any) -> Any:
+        received = _as_received(table, columns)
+        serialize = type(received).__pydantic_serializer__.to_python
+        return serialize(received, mode=mode, include=names, by_alias=False, warnings=False)
+
+    first = result_of(row)
+    second = result_of(request_columns(table).cls.model_validate(sent | copy.deepcopy(first), by_name=True))
+    return [name for name in first if name in names and not _is_same(first[name], second.get(name))]
 
 
 def _given_columns(row: Any) -> dict[str, object]:
