@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import datetime
 import decimal
@@ -61,7 +62,7 @@ class ArgumentKey:
             except KeyError:
                 return None
             for name in fields:
-                value = value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
+                value = _field_of(value, name)
             # The argument of another method may lack the field, but have a method with its name.
             if value is None or value is msgspec.UNSET or (fields and callable(value)):
                 return None
@@ -107,6 +108,18 @@ def by_metadata(name: str) -> Key:
         return value.encode() if isinstance(value, str) else value
 
     return key
+
+
+def _field_of(value: Any, name: str) -> Any:
+    """Return a field of a value, or None if it is missing."""
+    if isinstance(value, Mapping):
+        return value.get(name)
+    # An unset field of a ``_pb2`` message reads as its default. `HasField` raises if the field cannot be unset.
+    if hasattr(value, "HasField"):
+        with contextlib.suppress(ValueError):
+            if not value.HasField(name):
+                return None
+    return getattr(value, name, None)
 
 
 def _may_have(node: Node, path: Sequence[str]) -> bool:

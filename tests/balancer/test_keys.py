@@ -226,6 +226,7 @@ API = api_pb2.Api(name="shop", source_context={"file_name": "shop.proto"})
         ("request.name", "count", 7, None),
         ("options.user.title", "loose", {"user": "ada"}, None),
         ("request.source_context.file_name", "describe", API, b"shop.proto"),
+        ("request.source_context.file_name", "describe", api_pb2.Api(), None),
         ("options.user.id", "loose", {"user": {"id": 7}}, b"7"),
         ("account.user_id", "pay", Account(7), b"7"),
         ("account.shard", "pay", Account(7), b"3"),
