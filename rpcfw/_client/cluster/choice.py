@@ -101,7 +101,7 @@ class RuledNodes:
                     priority=node.registration.priority,
                 )
         self._suspected = {node for node, rank in self._ranks.items() if rank.is_stalled or rank.is_ejected}
-        descriptions = [(node, node.registration, node.served_version) for node in nodes]
+        descriptions = [(node, node.registration, node.version) for node in nodes]
         self.state = self._ranks, descriptions, others, self.connecting
         self.with_others = (*self.reachable, *others) if others else ()
         self.best: Callable[[Sequence[Any]], Sequence[Node]] = Derived(self._best).of

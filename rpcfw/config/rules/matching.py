@@ -19,7 +19,7 @@ def selects(selector: Selector, instance: Any) -> bool:
     endpoint = instance.endpoint
     return (
         all(endpoint.labels.get(name) == value for name, value in selector.labels.items())
-        and (not selector.version or selector.version == version_of(instance))
+        and (not selector.version or selector.version == instance.version)
         and (not selector.addresses or endpoint.address in selector.addresses)
     )
 
@@ -130,24 +130,18 @@ def _selector_problem(selector: Selector, instances: Sequence[Any], addresses: s
         reasons.append(
             _missing("label", f"{name}={value}", {each for each in labels if each.startswith(f"{name}=")})
         )
-    if selector.version and any(each.endpoint.is_grpc and not version_of(each) for each in instances):
+    if selector.version and any(each.endpoint.is_grpc and not each.version for each in instances):
         reasons.append(
             "the gRPC instances have no version in this registry; select them by labels or addresses"
         )
-    elif selector.version and not any(map(version_of, instances)):
+    elif selector.version and not any(each.version for each in instances):
         # No version is known yet, but the rule may still match, because a native client reads it in the handshake.
         pass
     elif not any(selects(selector, each) for each in instances):
         if selector.version:
-            reasons.append(_missing("version", selector.version, {*map(version_of, instances)} - {""}))
+            reasons.append(_missing("version", selector.version, {each.version for each in instances} - {""}))
         reasons.append("no instance meets all of its conditions")
     return next(filter(None, reasons), "")
-
-
-def version_of(instance: Any) -> str:
-    """Return the version of a node or a registration, or an empty string if it is unknown."""
-    # Only a node has `served_version`, which falls back to the version from the server's handshake.
-    return str(getattr(instance, "served_version", instance.version))
 
 
 def _missing(what: str, value: str, known: Collection[str]) -> str:

@@ -24,7 +24,7 @@ from rpcfw._core.metadata import grouped
 from rpcfw._core.text.logs import get_logger
 from rpcfw.balancer import Balancer, Node, PowerOfTwo, RoundRobin, WeightedRandom
 from rpcfw.balancer.derived import Derived, weighted
-from rpcfw.config.rules.matching import is_named, selects, version_of
+from rpcfw.config.rules.matching import is_named, selects
 from rpcfw.config.rules.model import Route, Selector, TargetRules
 from rpcfw.errors import Code, RpcError
 
@@ -352,12 +352,12 @@ class Routing:
             return False
         # Look for a node that is certainly stable. If the canary selects by version, the node's version must be known.
         if any(
-            not selects(canary, node) and (version_of(node) or not canary.version)
+            not selects(canary, node) and (node.version or not canary.version)
             for node in rule.apply(known, call)
         ):
             self._non_previews.add((rule.name, tag))  # a restart of that node must not make it a preview
             return False
-        if canary.version and not all(map(version_of, rule.apply(known, call))):
+        if canary.version and not all(node.version for node in rule.apply(known, call)):
             return False  # a node that has not connected yet may be stable
         # The rule selects no stable node now. But a route such as zone=eu also looks like that if its stable nodes have
         # been down since this client started. To override a forced rollback, a route must therefore name its nodes

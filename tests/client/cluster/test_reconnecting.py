@@ -134,7 +134,7 @@ async def test_an_error_in_a_detector_closes_the_connection_and_the_client_recon
 async def test_a_node_without_a_registered_version_has_that_of_the_handshake():
     async with Network(ScriptedServer()).client() as client:
         await client.ready(Desk)
-        assert [node.served_version for node in client.nodes] == [VERSION]
+        assert [node.version for node in client.nodes] == [VERSION]
 
 
 @virtual_time
