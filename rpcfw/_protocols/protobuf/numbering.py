@@ -85,7 +85,7 @@ class Numbering(NamedTuple):
     codes: str
 
     def cut(self, listed: str) -> Numbering:
-        """Return the parts of a header, given the start of `names` that fits. A digest stands for the rest."""
+        """Return the parts of a header, given the start of `names` that fits. The rest is sent as a digest."""
         codes = "".join(_CODE.findall(self.codes)[: len(_ENTRY.findall(listed))])
         if listed == self.names:
             return Numbering(listed, codes)
