@@ -37,8 +37,8 @@ _ENCODED_HEADER: Final = HEADER.encode()
 _MAX_PART_CHARS: Final = 1500
 """The longest numbering and list of enum members. Many servers and proxies limit all headers together to 8 KiB."""
 _MAX_HEADER_CHARS: Final = 8192
-_BEFORE_CODES: Final = ",."
-"""The codes of the types are the last entry among the enum members, where a server that lacks them ignores them."""
+_BEFORE_LETTERS: Final = ",."
+"""The letters of the types are the last entry among the enum members, where a server that lacks them ignores them."""
 _FIRST_MESSAGE: Final = "0"
 """In place of a field number, this says that a client stream starts with a message for the other arguments."""
 
@@ -105,8 +105,8 @@ def _description(codec: ProtoMethod) -> str:
     if is_locked(codec.spec):
         return f"{digest(codec.path)}//{_shortened(members)}"
     numbering = numbering_of(codec)
-    names, codes = numbering.cut(_shortened(numbering.names))
-    return f"{digest(codec.path)}/{names}/{_shortened(members)}{_BEFORE_CODES}{codes}"
+    names, letters = numbering.cut(_shortened(numbering.names))
+    return f"{digest(codec.path)}/{names}/{_shortened(members)}{_BEFORE_LETTERS}{letters}"
 
 
 def _shortened(part: str) -> str:
@@ -139,10 +139,10 @@ def _verdict(codec: ProtoMethod, header: str) -> Verdict:
     if path != digest(codec.path) or type(codec) is not ProtoMethod:
         return Verdict()
     spec = codec.spec
-    members, _, codes = members.partition(_BEFORE_CODES)
+    members, _, letters = members.partition(_BEFORE_LETTERS)
     if key := moved_member(spec.enum_members, _parse_members(members)):
         return Verdict(error=lambda: moved_member_error(spec.path, key, "the server"))
-    if problem := difference_from(codec, Numbering(numbering, codes)):
+    if problem := difference_from(codec, Numbering(numbering, letters)):
         message = f"{spec.path}: {problem}"
         return Verdict(error=lambda: RpcError(Code.FAILED_PRECONDITION, message, executed=False))
     known = [str(field.number) for field in codec.descriptor.input_type.fields]

@@ -5,15 +5,15 @@ is that list as text, such as ``Ab3x:1,Zz_9:2;k2Lm,Qq0-;u7Tt``. Semicolons separ
 An entry is the digest of a name, and the index of its own type if it has one. Type 0 lists the request, the response
 and the declared errors. Types are matched by where they are used, because a class can be renamed.
 
-Each entry also has a *code*: a letter for its protobuf type, in upper case if the field is required, and after ``*`` if
-it is repeated. protobuf would read a field of another type, or a missing one, as zero.
+Each entry also has a *letter* for its protobuf type, in upper case if the field is required, and after ``*`` if it is
+repeated. protobuf would read a field of another type, or a missing one, as zero.
 """
 
 from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
@@ -26,7 +26,7 @@ from rpcfw._protocols.protobuf.method import ProtoMethod
 
 _STREAM_ITEM: Final = "$item"
 _ENTRY: Final = re.compile(r"[^,;]+")
-_CODE: Final = re.compile(r"\*?[A-Za-z]")
+_LETTER_PATTERN: Final = re.compile(r"\*?[A-Za-z]")
 _LETTERS: Final[dict[int | str, str]] = {
     FieldDescriptor.TYPE_BOOL: "b",
     FieldDescriptor.TYPE_INT64: "i",
@@ -64,38 +64,46 @@ class _Entry(NamedTuple):
 
     name: str
     number: int
-    code: str
+    letter: str
     label: str
     inner: _Type | None = None
     may_be_renamed: bool = True
 
 
 class _Listed(NamedTuple):
-    """An entry of a client's numbering. `code` is empty if the client does not send codes."""
+    """An entry of a client's numbering. `letter` is empty if the client does not send letters."""
 
     key: str
     inner_index: int
-    code: str
+    letter: str
+
+
+class _Pair(NamedTuple):
+    """A type of the client, by its position in the numbering, and the server's type that is used in the same place."""
+
+    position: int
+    own: _Type | None
+    is_request: bool
 
 
 class Numbering(NamedTuple):
-    """The numbering of a method, and the codes of its entries with the same separators."""
+    """The numbering of a method, and the letters of its entries with the same separators."""
 
     names: str
-    codes: str
+    letters: str
 
     def cut(self, listed: str) -> Numbering:
         """Return the parts of a header, given the start of `names` that fits. The rest is sent as a digest."""
-        codes = "".join(_CODE.findall(self.codes)[: len(_ENTRY.findall(listed))])
+        letters = "".join(_LETTER_PATTERN.findall(self.letters)[: len(_ENTRY.findall(listed))])
         if listed == self.names:
-            return Numbering(listed, codes)
+            return Numbering(listed, letters)
         rest = self.digests_after(listed)
-        return Numbering(f"{listed}+{rest.names}", f"{codes}+{rest.codes}")
+        return Numbering(f"{listed}+{rest.names}", f"{letters}+{rest.letters}")
 
     def digests_after(self, listed: str) -> Numbering:
         """Return the digests from the type and entry at which a numbering, perhaps of another version, is cut off."""
-        # The codes lose their case, because a field may gain or lose its default.
-        return Numbering(_digest_of_rest(self.names, listed), _digest_of_rest(self.codes.lower(), listed))
+        # The letters lose their case, because a field may gain or lose its default.
+        return Numbering(_digest_of_rest(self.names, listed), _digest_of_rest(self.letters.lower(), listed))
 
 
 def numbering_of(codec: ProtoMethod) -> Numbering:
@@ -112,8 +120,8 @@ def numbering_of(codec: ProtoMethod) -> Numbering:
         return digest(entry.name) if entry.inner is None else f"{digest(entry.name)}:{indexes[entry.inner]}"
 
     names = ";".join(",".join(map(format_entry, entries)) for entries in types)
-    codes = ";".join(",".join(entry.code for entry in entries) for entries in types)
-    return Numbering(names, codes)
+    letters = ";".join(",".join(entry.letter for entry in entries) for entries in types)
+    return Numbering(names, letters)
 
 
 def _digest_of_rest(text: str, listed: str) -> str:
@@ -126,8 +134,8 @@ def _digest_of_rest(text: str, listed: str) -> str:
 def difference_from(codec: ProtoMethod, client: Numbering) -> str:
     """Describe a difference from a client's header that would change a value, or return "". Raises ValueError."""
     listed, _, names_digest = client.names.partition("+")
-    codes, _, codes_digest = client.codes.partition("+")
-    if problem := next(_differences(codec, _parse(listed, codes), is_cut=bool(names_digest)), ""):
+    letters, _, letters_digest = client.letters.partition("+")
+    if problem := next(_differences(codec, _parse(listed, letters), is_cut=bool(names_digest)), ""):
         return problem
     # A digest cannot tell a moved field from an added one, so a lock file is trusted instead.
     if not names_digest or is_locked(codec.spec):
@@ -135,51 +143,63 @@ def difference_from(codec: ProtoMethod, client: Numbering) -> str:
     own = numbering_of(codec).digests_after(listed)
     if names_digest != own.names:
         return _MOVED.format(_UNLISTED)
-    return _RETYPED.format(_UNLISTED) if codes_digest and codes_digest != own.codes else ""
+    return _RETYPED.format(_UNLISTED) if letters_digest and letters_digest != own.letters else ""
 
 
 def _differences(codec: ProtoMethod, types: list[list[_Listed]], *, is_cut: bool) -> Iterator[str]:
-    """Yield the differences between the types of a client and those of the server.
-
-    If the server has a lock file, a field can keep its number under a new name. Otherwise, it has been replaced.
-    """
+    """Yield the differences between the types of a client and those of the server."""
     has_lock = is_locked(codec.spec)
     entries_of = functools.cache(lambda own: {digest(each.name): each for each in _entries(codec, own)})
     roots = {digest(each.name): each.inner for each in _roots(codec)}
-    pending = [(each.inner_index, roots.get(each.key), each.key == digest("request")) for each in types[0]]
-    seen: set[tuple[int, _Type, bool]] = set()
-    for index, own, is_request in pending:  # the pairs of inner types are appended
+    pending = [
+        _Pair(each.inner_index, roots.get(each.key), each.key == digest("request")) for each in types[0]
+    ]
+    seen: set[_Pair] = set()
+    for pair in pending:  # the pairs of inner types are appended
         # A long numbering is cut off, so the client may not have listed the type.
-        if own is None or not 0 < index < len(types) or (index, own, is_request) in seen:
+        if pair.own is None or not 0 < pair.position < len(types) or pair in seen:
             continue
-        seen.add((index, own, is_request))
-        by_name = entries_of(own)
+        seen.add(pair)
+        client_entries = types[pair.position]
+        by_name = entries_of(pair.own)
         by_number = {each.number: each for each in by_name.values()}
-        for number, listed in enumerate(types[index], 1):
+        for number, listed in enumerate(client_entries, 1):
             entry = by_name.get(listed.key) or by_number.get(number)
-            if entry is None:
-                if listed.code.isupper() and not is_request:
-                    yield _MISSING.format("client", f"a field of {own.name}", "server")
-                continue
-            is_replaced = listed.key not in by_name and not (has_lock or entry.may_be_renamed)
-            if entry.number != number or is_replaced:
-                yield _MOVED.format(entry.label)
-            if listed.code and listed.code.lower() != entry.code.lower():
-                yield _RETYPED.format(entry.label)
-            pending.append((listed.inner_index, entry.inner, is_request))
-        is_complete = not is_cut or index < len(types) - 1
-        if is_request and is_complete:
-            for entry in by_name.values():
-                if entry.code.isupper() and entry.number > len(types[index]):
-                    yield _MISSING.format("server", entry.label, "client")
+            if entry is not None:
+                yield from _entry_differences(entry, listed, number, has_lock=has_lock)
+                pending.append(_Pair(listed.inner_index, entry.inner, pair.is_request))
+            elif listed.letter.isupper() and not pair.is_request:
+                yield _MISSING.format("client", f"a field of {pair.own.name}", "server")
+        is_complete = not is_cut or pair.position < len(types) - 1
+        if pair.is_request and is_complete:
+            yield from _unsent_fields(by_name.values(), len(client_entries))
 
 
-def _parse(listed: str, codes: str) -> list[list[_Listed]]:
+def _entry_differences(entry: _Entry, listed: _Listed, number: int, *, has_lock: bool) -> Iterator[str]:
+    """Yield the differences between a server's entry and the one that the client has at `number`.
+
+    If the server has a lock file, a field can keep its number under a new name. Otherwise, it has been replaced.
+    """
+    is_replaced = listed.key != digest(entry.name) and not (has_lock or entry.may_be_renamed)
+    if entry.number != number or is_replaced:
+        yield _MOVED.format(entry.label)
+    if listed.letter and listed.letter.lower() != entry.letter.lower():
+        yield _RETYPED.format(entry.label)
+
+
+def _unsent_fields(entries: Iterable[_Entry], sent: int) -> Iterator[str]:
+    """Yield a message for each required field of a request that is beyond the client's `sent` fields."""
+    for entry in entries:
+        if entry.letter.isupper() and entry.number > sent:
+            yield _MISSING.format("server", entry.label, "client")
+
+
+def _parse(listed: str, letters: str) -> list[list[_Listed]]:
     """Return the entries of each type in a client's header. Raises ValueError."""
-    own_codes = _CODE.findall(codes)
-    if codes and len(own_codes) != len(_ENTRY.findall(listed)):
+    own_letters = _LETTER_PATTERN.findall(letters)
+    if letters and len(own_letters) != len(_ENTRY.findall(listed)):
         raise ValueError("it needs one type for each entry")
-    remaining = iter(own_codes)
+    remaining = iter(own_letters)
 
     def parse_entry(text: str) -> _Listed:
         key, _, index = text.partition(":")
@@ -213,12 +233,12 @@ def _entries(codec: ProtoMethod, owner: _Type) -> list[_Entry]:
         is_in_union = field.containing_oneof is not None and field.containing_oneof.name == "kind"
         inner = _if_own(codec, field.message_type or field.enum_type)
         label = f"{owner.name}.{field.name}"
-        code = _code_of(field).upper() if label in required else _code_of(field)
-        entries.append(_Entry(name, field.number, code, label, inner, may_be_renamed=is_in_union))
+        letter = _letter_of(field).upper() if label in required else _letter_of(field)
+        entries.append(_Entry(name, field.number, letter, label, inner, may_be_renamed=is_in_union))
     return entries
 
 
-def _code_of(field: FieldDescriptor) -> str:
+def _letter_of(field: FieldDescriptor) -> str:
     letter = _LETTERS.get(field.message_type.full_name if field.message_type else field.type, "m")
     return f"*{letter}" if field.is_repeated else letter
 
