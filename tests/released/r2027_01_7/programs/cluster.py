@@ -53,7 +53,7 @@ async def options(addresses: list[str]) -> None:
 
         node = next(node for node in client.nodes if node.labels["zone"] == "eu")
         assert node.endpoint.address == route.tried[0]
-        assert (node.version, node.weight, node.available, node.in_flight) == ("", 100, True, 0)
+        assert (node.version, node.weight, node.available, node.in_flight) == ("1.0", 100, True, 0)
         assert node.statistics.successes == 1
         assert not node.reported or "lag_s" in node.reported
         assert len(client.channels) == 3
