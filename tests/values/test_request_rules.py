@@ -333,6 +333,15 @@ class Member(Table, table=True):
 
     card: Annotated[str, pydantic.PlainSerializer(lambda number: "*" + number[-4:])] = ""
     score: Annotated[float, pydantic.PlainSerializer(lambda score: round(score, 1))] = 0.0
+    avatar: Annotated[str, pydantic.PlainSerializer(lambda path: f"https://cdn.example/{path}")] = ""
+    file: Annotated[
+        str,
+        pydantic.AfterValidator(lambda url: url.partition("?")[0]),
+        pydantic.PlainSerializer(lambda url: f"{url}?signature={uuid.uuid4()}"),
+    ] = ""
+    masked_password: Annotated[
+        str, pydantic.AfterValidator(lambda text: f"#{text}"), pydantic.PlainSerializer(lambda _: "***")
+    ] = ""
 
     @pydantic.field_serializer("roles")
     def join(self, roles: list[str]) -> str:
@@ -353,6 +362,8 @@ class Member(Table, table=True):
         ({"tags": ["a", "b"]}, True),
         ({"pin": "1234"}, True),
         ({"card": "41111111", "score": 1.234}, True),
+        ({"avatar": "a.png", "file": "a.pdf"}, True),
+        ({"masked_password": "a"}, False),
     ],
 )
 async def test_a_row_is_checked_in_the_form_that_its_caller_would_receive(row, is_accepted):

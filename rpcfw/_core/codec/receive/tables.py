@@ -94,25 +94,29 @@ def check_repeatable(table: Model, row: Any) -> None:
         if changed:
             raise PlacedError(
                 f"a validator of {table.cls.__name__} changes this column each time, so a row that is sent back "
-                "would change; make it skip a value that it has already converted, or set the value in the method",
+                "would change; make it skip a value that it has already converted, set the value in the method, "
+                "or exclude the column from results",
                 path=f".{changed[0]}",
             )
         return
 
 
 def _changed_columns(table: Model, row: Any, mode: str) -> list[str]:
-    """Return the columns that differ between a row's result, and its result after the caller has sent that back."""
+    """Return the columns that the validators change after a caller has received the row and sent it back."""
     sent = _given_columns(row)
-    names = {field.name for field in table.fields if field.name in sent and not field.is_excluded}
+    names = [field.name for field in table.fields if field.name in sent and not field.is_excluded]
+    first = _as_received(table, row)
+    serialize = type(first).__pydantic_serializer__.to_python
+    returned = serialize(first, mode=mode, include={*names}, by_alias=False, warnings=False)
+    again = request_columns(table).cls.model_validate(sent | copy.deepcopy(returned), by_name=True)
+    second = _as_received(table, again)
 
-    def result_of(columns: Any) -> Any:
-        received = _as_received(table, columns)
-        serialize = type(received).__pydantic_serializer__.to_python
-        return serialize(received, mode=mode, include=names, by_alias=False, warnings=False)
+    def is_changed(name: str) -> bool:
+        value = getattr(second, name)
+        # If the column has the value that was sent back, only a serializer has changed it.
+        return not _is_same(value, getattr(first, name)) and not _is_same(value, returned.get(name))
 
-    first = result_of(row)
-    second = result_of(request_columns(table).cls.model_validate(sent | copy.deepcopy(first), by_name=True))
-    return [name for name in first if name in names and not _is_same(first[name], second.get(name))]
+    return [*filter(is_changed, names)]
 
 
 def _given_columns(row: Any) -> dict[str, object]:
