@@ -465,6 +465,10 @@ class Peer:
         channel = self.channel
         assert isinstance(channel, Channel)
         if channel.connections:
+            # A pool replaces its connections one at a time, so the peer stays up while its workers load a new version.
+            if self.up and (offered := offered_by(channel)) != self.offered:
+                self.offered = offered
+                self._on_change(self, None)
             if self.up or self._connection_task is None:  # a peer that was stopped must stay down
                 return
             if not self._reports_health:
