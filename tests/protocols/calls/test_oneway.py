@@ -111,7 +111,7 @@ async def test_the_deadline_cancels_a_handler(scheme):
     ("scheme", "limits"),
     [
         ("udp", rpcfw.Limits(max_running=2)),
-        ("tcp", rpcfw.Limits(max_running=2)),
+        ("tcp", rpcfw.Limits(max_running=3)),  # one slot is left to other calls
         ("tcp", rpcfw.Limits(connection=rpcfw.ConnectionLimits(max_streams=2))),
     ],
 )

@@ -84,10 +84,11 @@ async def test_a_long_wait_is_logged_once_a_minute(limit, caplog):
         mail.may_end.set()
         await asyncio.sleep(200)
     assert warnings == [0, 1, 1, 2]
+    waiting = 6 if limit is FEW_STREAMS else 7  # one of the server's slots is left to other calls
     assert caplog.messages[1:] == [
-        "6 one-way calls are waiting in the backlog; the oldest, of tests.one_way.Mail/hold, has waited 70 s for a "
-        "running call to end, and delays the later ones of its connection; look for methods or middleware that are "
-        "slow, or increase max_streams or max_running"
+        f"{waiting} one-way calls are waiting in the backlog; the oldest, of tests.one_way.Mail/hold, has waited 70 s "
+        "for a running call to end, and delays the later ones of its connection; look for methods or middleware that "
+        "are slow, or increase max_streams or max_running"
     ]
 
 
