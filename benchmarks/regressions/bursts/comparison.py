@@ -30,6 +30,10 @@ class BurstResult:
     def fails_more_ordinary_calls(self) -> bool:
         return self.new.ordinary_failures > self.old.ordinary_failures
 
+    @property
+    def resends_more_calls(self) -> bool:
+        return self.new.resent > self.old.resent
+
     def __str__(self) -> str:
         changes = [
             f"{name} lost {self.old.lost(name)} -> {self.new.lost(name)} of {self.new.sent[name]}"
@@ -43,6 +47,8 @@ class BurstResult:
             changes.append(
                 f"ordinary calls failed {self.old.ordinary_failures} -> {self.new.ordinary_failures} times"
             )
+        if self.resends_more_calls:
+            changes.append(f"one-way calls found no room {self.old.resent} -> {self.new.resent} times")
         verdict = "loses more calls" if self.losing else "is slower"
         return f"seed {self.old.seed} {verdict}: {', '.join(changes)}"
 
@@ -67,7 +73,8 @@ def compare_bursts(old: Side, new: Side, seeds: range, *, verbose: bool = False)
         only_slower = [
             result
             for result in results
-            if (result.slower or result.fails_more_ordinary_calls) and not result.losing
+            if (result.slower or result.fails_more_ordinary_calls or result.resends_more_calls)
+            and not result.losing
         ]
         for result in [*losing, *only_slower]:
             print(result)

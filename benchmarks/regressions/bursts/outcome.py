@@ -7,7 +7,10 @@ from dataclasses import dataclass
 
 @dataclass
 class Outcome:
-    """The result of one seed. The dicts are by method, and `finished_s` is when its last call ended."""
+    """The result of one seed. The dicts are by method, and `finished_s` is when its last call ended.
+
+    `resent` counts the errors of one-way calls that found no room.
+    """
 
     seed: int
     sent: dict[str, int]
@@ -15,6 +18,7 @@ class Outcome:
     finished_s: dict[str, float]
     worst_wait_s: float
     ordinary_failures: int
+    resent: int = 0
 
     def __str__(self) -> str:
         methods = ", ".join(

@@ -37,6 +37,7 @@ class Run:
         self._end_times: dict[str, list[float]] = {name: [] for name in self._methods}
         self._worst_wait_s = 0.0
         self._ordinary_failures = 0
+        self._resent = 0
         self._unsettled = sum(burst.calls for burst in workload.bursts)
         self._all_settled = asyncio.Event()
 
@@ -81,6 +82,7 @@ class Run:
             finished_s={name: max(times, default=began) - began for name, times in self._end_times.items()},
             worst_wait_s=self._worst_wait_s,
             ordinary_failures=self._ordinary_failures,
+            resent=self._resent,
         )
 
     def _new_service(self) -> Any:
@@ -139,7 +141,19 @@ class Run:
                 method = self._methods[name]
                 seconds = method.duration_s * (1 + method.jitter * rng.uniform(-1, 1))
                 self._sent[name] += 1
-                await getattr(stub, name)(seconds)
+                await self._send_until_accepted(getattr(stub, name), seconds)
+
+    async def _send_until_accepted(self, method: Any, seconds: float) -> None:
+        """Make a call. If it finds no room within its timeout, send it again later, as the error advises."""
+        while True:
+            try:
+                await method(seconds)
+                return
+            except rpcfw.RpcError as error:
+                if error.code is not rpcfw.Code.RESOURCE_EXHAUSTED or error.executed is not False:
+                    raise
+            self._resent += 1
+            await asyncio.sleep(1)
 
     async def _probe(self, stub: Any) -> None:
         await asyncio.sleep(0.25)
