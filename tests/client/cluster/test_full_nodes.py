@@ -1,6 +1,7 @@
 """A one-way call that finds no room at one server has not left the client, so it goes to another."""
 
 import asyncio
+from collections.abc import AsyncIterator
 
 import pytest
 
@@ -98,3 +99,70 @@ def test_a_call_that_belongs_to_one_server_fails_instead_of_moving(options, stub
     assert sorted(bool(archive.started) for archive in archives) == [False, True]
     assert errors
     assert took_s == pytest.approx(10, abs=0.5)
+
+
+@rpcfw.service("tests.SlowArchive")
+class SlowArchive:
+    def __init__(self):
+        self.lock = asyncio.Lock()
+        self.uploads = []
+
+    @rpcfw.method(oneway=True)
+    async def store(self, document: bytes) -> None:
+        async with self.lock:
+            await asyncio.sleep(0.5)
+
+    @rpcfw.method(oneway=True)
+    async def hang(self, document: bytes) -> None:
+        await asyncio.sleep(100)
+
+    async def upload(self, rows: AsyncIterator[int]) -> None:
+        self.uploads.append([row async for row in rows])
+
+
+def on_slow_servers(count, scenario, **options):
+    archive = SlowArchive()
+
+    async def serve(_):
+        settings = limits(max_memory_bytes=4 * MIB)
+        async with rpcfw.serve(archive, listen="tcp://0.0.0.0:7000", limits=settings) as server:
+            await server.wait_closed()
+
+    async def main(simulation):
+        urls = [f"tcp://{simulation.host(f's{number}', serve).name}:7000" for number in range(count)]
+        async with rpcfw.connect(*urls, cluster=rpcfw.ClusterOptions(), **options) as client:
+            await client.ready(SlowArchive, nodes=count)
+            result = await scenario(client.stub(SlowArchive))
+            await asyncio.sleep(200)
+        return result
+
+    return archive, simulate(main)
+
+
+@pytest.mark.parametrize(
+    ("servers", "options", "waits"),
+    [(1, {}, 1), (2, {}, 2), (2, {"balancer": ConsistentHash(by_argument("document"))}, 1)],
+)
+def test_a_call_waits_only_once_at_each_slow_server(servers, options, waits):
+    async def scenario(stub):
+        began = asyncio.get_running_loop().time()
+        results = await asyncio.gather(*(stub.store(DOCUMENT) for _ in range(250)), return_exceptions=True)
+        assert any(results)
+        return asyncio.get_running_loop().time() - began
+
+    _, took_s = on_slow_servers(servers, scenario, **options)
+    assert 9.5 < took_s < 10 * waits + 0.5
+
+
+def test_an_upload_is_not_resent_if_a_call_in_its_generator_finds_no_room():
+    async def scenario(stub):
+        async def rows():
+            for number in range(100):
+                await stub.hang(DOCUMENT)
+                yield number
+
+        with pytest.raises(RpcError, match="had no room"):
+            await stub.with_options(timeout_s=600).upload(rows())
+
+    archive, _ = on_slow_servers(2, scenario)
+    assert archive.uploads == []
