@@ -2,6 +2,7 @@
 
 import signal
 
+import httpx
 import pytest
 
 import rpcfw
@@ -11,7 +12,7 @@ from tests.cli.test_workers import FREE_PORT
 pytestmark = pytest.mark.slow
 
 APP = """
-import asyncio, os, time, rpcfw
+import asyncio, contextlib, os, time, rpcfw
 from rpcfw._cli.serve import shutdown
 from rpcfw.grpc import Grpc
 
@@ -31,7 +32,11 @@ class Mail:
         print("blocking")
         time.sleep(600)
 
-server = rpcfw.serve(Mail(), limits=rpcfw.Limits(max_running=3), protocols=[Grpc()])
+@contextlib.asynccontextmanager
+async def lifespan():
+    yield
+
+server = rpcfw.serve(Mail(), limits=rpcfw.Limits(max_running=3), protocols=[Grpc()], lifespan=lifespan)
 """
 SUPERVISED = ("--worker-timeout", "60")
 
@@ -126,3 +131,23 @@ def test_a_blocked_server_that_has_unfinished_calls_exits_with_1(with_mails):
     running.wait_for("blocking")
     running.signal(signal.SIGTERM)
     assert running.code() == 1
+
+
+def test_a_stop_that_discards_the_call_of_a_disconnected_http_client_exits_with_1(folder, start):
+    (folder / "app.py").write_text(APP)
+    running = start("run", "app.py", *FREE_PORT, "--grace", "1", "--http")
+    url = running.serving()[0].replace("tcp", "http")
+    with pytest.raises(httpx.ReadTimeout):
+        httpx.post(f"{url}/Mail/send", json={"number": 1}, timeout=httpx.Timeout(60, read=0.2), verify=False)
+    running.wait_for("started")
+    running.signal(signal.SIGTERM)
+    assert running.code() == 1
+
+
+def test_a_second_signal_keeps_its_own_exit_status(with_mails):
+    running, _ = with_mails("--grace", "60")
+    running.signal(signal.SIGINT)
+    running.wait_for("draining")
+    running.signal(signal.SIGINT)
+    assert running.code() == 130
+    assert "increase --grace" not in running.text
