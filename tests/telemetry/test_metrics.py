@@ -216,7 +216,7 @@ async def test_one_way_calls_in_the_backlog_are_reported(harness: Harness, metri
     stub = harness.connect(server).stub(Mail)
     for number in range(7):
         await stub.hold(number)
-    await until(lambda: metrics.value("rpcfw_server_waiting") == 5)
+    await until(lambda: metrics.value("rpcfw_server_waiting") == 6)  # one slot is left to other calls
     mail.may_end.set()
     await until(lambda: len(mail.finished) == 7)
     assert metrics.value("rpcfw_server_waiting") == 0
