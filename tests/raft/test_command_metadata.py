@@ -38,6 +38,10 @@ class Notes:
         logger.info("saving")
         self.tenants.append(tenant)
 
+    async def log_and_save(self) -> None:
+        logger.info("reading the tenant")
+        self.tenants.append(str(rpcfw.current_call().metadata.get("tenant", "public")))
+
     async def divide(self) -> None:
         raise ZeroDivisionError
 
@@ -103,23 +107,48 @@ async def test_check_determinism_fails_the_command_as_a_cluster_does():
         await raft.check_determinism(Notes, lambda notes: notes.save(), hash_seeds=())
 
 
-def test_a_logging_filter_that_works_outside_calls_works_in_a_command(caplog):
-    def add_tenant(record):
-        try:
-            record.tenant = rpcfw.current_call().metadata.get("tenant")
-        except LookupError:
-            record.tenant = "-"
-        return True
+def add_tenant(record):
+    try:
+        call = rpcfw.current_call()
+    except LookupError:
+        return record
+    record.tenant = call.metadata.get("tenant", "-")
+    return record
 
-    @simulated(3)
-    async def play(cluster):
-        await cluster.deploy(Notes)
-        await cluster.call("save_for", "north")
-        assert await cluster.view() == ["north"]
 
-    with caplog.at_level(logging.INFO, "notes"), mock.patch.object(logger, "filters", [add_tenant]):
-        play()
-    assert [record.tenant for record in caplog.records if record.name == "notes"] == ["-"] * 3
+def record_with_tenant(*arguments, **options):
+    return add_tenant(logging.LogRecord(*arguments, **options))
+
+
+@simulated(3)
+async def save_for_north(cluster):
+    await cluster.deploy(Notes)
+    await cluster.call("save_for", "north")
+    assert await cluster.view() == ["north"]
+    with pytest.raises(rpcfw.RpcError, match=REJECTED):
+        await cluster.call("log_and_save")
+
+
+@pytest.mark.parametrize("place", ["logger", "handler", "factory"])
+def test_logging_code_finds_the_metadata_empty_and_the_command_finishes(place, caplog):
+    patches = {
+        "logger": mock.patch.object(logger, "filters", [add_tenant]),
+        "handler": mock.patch.object(caplog.handler, "filters", [add_tenant]),
+        "factory": mock.patch("logging._logRecordFactory", record_with_tenant),
+    }
+    with caplog.at_level(logging.INFO, "notes"), patches[place]:
+        save_for_north()
+    saving = [record for record in caplog.records if record.message == "saving"]
+    assert [(record.tenant, record.funcName) for record in saving] == [("-", "save_for")] * 3
+
+
+def test_an_exception_in_a_logging_filter_is_printed_and_the_command_finishes(caplog, capsys):
+    filters = [lambda _: rpcfw.current_call().metadata["tenant"]]
+    with caplog.at_level(logging.INFO, "notes"), mock.patch.object(logger, "filters", filters):
+        save_for_north()
+        with pytest.raises(LookupError):  # outside a command, logging behaves as usual
+            logger.info("outside")
+    assert "KeyError: 'tenant'" in capsys.readouterr().err
 
 
 def test_the_processor_of_the_structlog_recipe_works_in_a_command(caplog):
@@ -140,14 +169,6 @@ def test_the_processor_of_the_structlog_recipe_works_in_a_command(caplog):
 
 
 def test_a_logging_filter_that_reads_metadata_does_not_hide_an_undeclared_exception(caplog):
-    def add_tenant(record):
-        try:
-            call = rpcfw.current_call()
-        except LookupError:
-            return True
-        record.tenant = call.metadata.get("tenant")
-        return True
-
     @simulated(1)
     async def play(cluster):
         await cluster.deploy(Notes)
