@@ -61,7 +61,8 @@ class Monitor:
     def set_ready(self, is_ready: bool) -> None:
         """Change the member's readiness. A member that has a problem or is recovering never becomes ready."""
         self.is_available = is_ready and not self.problem
-        is_ready = self.is_available and not self.is_recovering
+        # A member that cannot apply its log may exit soon, so a rollout must not go on to the next one.
+        is_ready = self.is_available and not self.is_recovering and self._application.obstacle is None
         if is_ready != self.is_ready:
             self.is_ready = is_ready
             if self._on_ready is not None:

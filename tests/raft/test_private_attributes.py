@@ -256,8 +256,8 @@ def test_a_cached_property_is_not_stored(caplog):
     assert not caplog.text
 
 
-def meter(*names):
-    body = {"__annotations__": dict.fromkeys(names, int), "__module__": __name__}
+def meter(*names, former=()):
+    body = {"__annotations__": dict.fromkeys(names, int), "__module__": __name__, "__former_fields__": former}
     return type("Meter", (pydantic.BaseModel,), body | dict.fromkeys(names, 0))
 
 
@@ -278,36 +278,34 @@ def test_a_renamed_private_attribute_needs_one_start_with_both_names(new, caplog
     assert "the stored values of Meter._hits are discarded" in caplog.text
 
 
-def test_a_field_that_becomes_private_needs_one_start_with_both_names(caplog):
+def test_a_field_that_becomes_private_is_copied_and_listed():
     classes = meter("id", "hits"), meter("id", "hits", "_hits"), meter("id", "_hits")
     old, both, renamed = (machine_of(meters=list[cls]) for cls in classes)
     old.instance.meters = [model := classes[0]()]
     renamed.load(old.save())  # it has no value to lose yet
     model.hits = 5
-    with pytest.raises(ValueError, match=r"'hits' and without '_hits'.*declare the old name again"):
+    with pytest.raises(ValueError, match="Meter has no field 'hits'"):
         renamed.load(old.save())
     both.load(old.save())
     both.instance.meters[0]._hits = both.instance.meters[0].hits
-    renamed.load(both.save())
-    assert renamed.instance.meters[0]._hits == 5
-    assert "has no field 'hits'" in caplog.text
+    listing = machine_of(meters=list[meter("id", "_hits", former=("hits",))])
+    listing.load(both.save())
+    assert listing.instance.meters[0]._hits == 5
 
 
-def test_a_field_can_be_removed_beside_a_new_private_attribute_with_another_name(caplog):
-    assert restarted(meter("id", "hits")(hits=5), meter("id", "_reads"))._reads == 0
-    assert "has no field 'hits'" in caplog.text
+def test_a_field_can_be_removed_beside_a_new_private_attribute_with_another_name():
+    assert restarted(meter("id", "hits")(hits=5), meter("id", "_reads", former=("hits",)))._reads == 0
 
 
 @pytest.mark.parametrize("private", ["_reads", "_hits"])
-def test_a_validator_can_rename_a_field_beside_a_new_private_attribute(private, caplog):
-    class Renamed(meter("id", "count", private)):
+def test_a_validator_can_rename_a_field_beside_a_new_private_attribute(private):
+    class Renamed(meter("id", "count", private, former=("hits",))):
         @pydantic.model_validator(mode="before")
         @classmethod
         def from_old_name(cls, data):
             return {**data, "count": data["hits"]} if "hits" in data else data
 
     assert restarted(meter("id", "hits")(hits=5), Renamed).count == 5
-    assert "has no field 'hits'" in caplog.text
 
 
 def test_a_dataclass_can_have_a_field_named_model_config():
@@ -318,8 +316,9 @@ def test_a_dataclass_can_have_a_field_named_model_config():
     assert restarted(Job("large"), Job) == Job("large")
 
 
-def test_a_field_can_be_removed_beside_a_private_attribute_that_derives_it_or_cannot_hold_it(caplog):
+def test_a_field_can_be_removed_beside_a_private_attribute_that_derives_it_or_cannot_hold_it():
     class Derived(pydantic.BaseModel):
+        __former_fields__ = ("total",)
         cents: int
         _total: int
 
@@ -328,15 +327,19 @@ def test_a_field_can_be_removed_beside_a_private_attribute_that_derives_it_or_ca
 
     model = meter("cents", "total")(cents=2, total=4)
     assert restarted(model, Derived)._total == 4
-    assert restarted(model, gaining("_note", str | None))._note is None
-    assert "has no field 'total'" in caplog.text
+    noting = gaining("_note", str | None)
+    noting.__former_fields__ = ("cents", "total")
+    assert restarted(model, noting)._note is None
 
 
-@pytest.mark.parametrize(("old", "new"), [("cents", "balance"), ("_hits", "_count")])
-def test_a_rename_inside_a_private_attribute_is_not_loaded(old, new):
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [("cents", "balance", "Meter has no field 'cents'"), ("_hits", "_count", "'_hits' and without '_count'")],
+)
+def test_a_rename_inside_a_private_attribute_is_not_loaded(old, new, error):
     cls = meter("id", old)
     setattr(inner := cls(), old, 5)
-    with pytest.raises(ValueError, match=f"'{old}' and without '{new}'"):
+    with pytest.raises(ValueError, match=error):
         restarted(stored(cls, inner), holder(meter("id", new), None))
 
 

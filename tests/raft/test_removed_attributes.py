@@ -54,15 +54,15 @@ def test_a_shared_model_keeps_its_private_attributes(remaining):
 
 
 @pytest.mark.parametrize("remaining", ["members", "owners"])
-def test_a_shared_model_keeps_its_private_attributes_if_a_field_is_removed(remaining, caplog):
+def test_a_shared_model_keeps_its_private_attributes_if_a_field_is_removed(remaining):
     both = dataclasses.make_dataclass("Club", [("members", list[Account]), ("owners", list[Account])])
     one = dataclasses.make_dataclass("Club", [(remaining, list[Account])])
+    one.__former_fields__ = ("members", "owners")
     first = machine_of(clubs=list[both])
     ada = account(logins=3)
     first.instance.clubs.append(both([ada], [ada]))
     [club] = deployed(first, clubs=list[one]).instance.clubs
     assert getattr(club, remaining)[0]._logins == 3
-    assert "has no field" in caplog.text
 
 
 @pytest.mark.parametrize("names", [*itertools.permutations(["accounts", "hosts"])])
@@ -101,7 +101,7 @@ def test_a_removal_keeps_the_values_below_a_key_that_needs_a_correction():
     assert state.slots[noon]._logins == 3
 
 
-def test_removing_most_fields_is_not_a_rename(caplog):
+def test_removing_most_fields_is_not_a_rename():
     class Named(Account):
         name: str = ""
 
@@ -109,9 +109,10 @@ def test_removing_most_fields_is_not_a_rename(caplog):
     first = machine_of(tickets=list[ticket])
     first.instance.tickets.append(ticket(author=Named(), assignee=Named()))
     first.instance.tickets[0].assignee._logins = 3
-    second = deployed(first, tickets=list[pydantic.create_model("Ticket", author=Named)])
+    smaller = pydantic.create_model("Ticket", author=Named)
+    smaller.__former_fields__ = ("assignee",)
+    second = deployed(first, tickets=list[smaller])
     assert second.instance.tickets[0].author._logins == 0
-    assert "has no field 'assignee'" in caplog.text
 
 
 class Game(pydantic.BaseModel):
@@ -123,6 +124,7 @@ class Game(pydantic.BaseModel):
 
 
 class RenamedGame(pydantic.BaseModel):
+    __former_fields__ = ("home",)
     hosts: list[Account]
     _host: Account | None = None
 
@@ -135,12 +137,11 @@ class RenamedGame(pydantic.BaseModel):
         self._host = self.hosts[0]
 
 
-def test_a_derived_private_attribute_follows_a_renamed_field(caplog):
+def test_a_derived_private_attribute_follows_a_renamed_field():
     first = machine_of(games=list[Game])
     first.instance.games.append(Game(home=[account()]))
     [game] = deployed(first, games=list[RenamedGame]).instance.games
     assert game._host is game.hosts[0]
-    assert "has no field 'home'" in caplog.text
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
@@ -163,7 +164,7 @@ def renaming(old, new):
     return converting(lambda data: {new if name == old else name: value for name, value in data.items()})
 
 
-def test_an_empty_derived_list_follows_a_renamed_field(caplog):
+def test_an_empty_derived_list_follows_a_renamed_field():
     class Cart(pydantic.BaseModel):
         items: list[str]
         _active: list[str]
@@ -172,6 +173,7 @@ def test_an_empty_derived_list_follows_a_renamed_field(caplog):
             self._active = self.items
 
     class RenamedCart(pydantic.BaseModel):
+        __former_fields__ = ("items",)
         lines: list[str]
         _active: list[str]
         rename = renaming("items", "lines")
@@ -183,11 +185,11 @@ def test_an_empty_derived_list_follows_a_renamed_field(caplog):
     first.instance.carts.append(Cart(items=[]))
     [cart] = deployed(first, carts=list[RenamedCart]).instance.carts
     assert cart._active is cart.lines
-    assert "has no field 'items'" in caplog.text
 
 
-def test_a_derived_private_attribute_follows_a_field_that_becomes_a_dict(caplog):
+def test_a_derived_private_attribute_follows_a_field_that_becomes_a_dict():
     class KeyedGame(pydantic.BaseModel):
+        __former_fields__ = ("home",)
         seats: dict[str, Account]
         _host: Account | None = None
         convert = converting(lambda data: {"seats": {"host": data["home"][0]}} if "home" in data else data)
@@ -199,10 +201,9 @@ def test_a_derived_private_attribute_follows_a_field_that_becomes_a_dict(caplog)
     first.instance.games.append(Game(home=[account()]))
     [game] = deployed(first, games=list[KeyedGame]).instance.games
     assert game._host is game.seats["host"]
-    assert "has no field 'home'" in caplog.text
 
 
-def test_a_class_can_derive_a_private_attribute_differently_after_a_rename(caplog):
+def test_a_class_can_derive_a_private_attribute_differently_after_a_rename():
     class CopyingGame(RenamedGame):
         def model_post_init(self, context):
             self._host = self.hosts[0].model_copy()
@@ -211,7 +212,6 @@ def test_a_class_can_derive_a_private_attribute_differently_after_a_rename(caplo
     first.instance.games.append(Game(home=[account()]))
     [game] = deployed(first, games=list[CopyingGame]).instance.games
     assert game._host == game.hosts[0]
-    assert "has no field 'home'" in caplog.text
 
 
 def test_a_rename_does_not_reset_a_derived_private_attribute_that_a_command_has_changed():
@@ -224,6 +224,7 @@ def test_a_rename_does_not_reset_a_derived_private_attribute_that_a_command_has_
 
 def test_a_default_does_not_replace_an_object_in_a_removed_field():
     class Club(pydantic.BaseModel):
+        __former_fields__ = ("teams",)
         name: str = ""
         _best: Team = Team("nobody")
 
@@ -245,6 +246,7 @@ def test_a_rename_is_detected_although_another_class_has_both_names():
         audits: list[audit] = []
 
     class RenamedOrder(pydantic.BaseModel):
+        __former_fields__ = ("user",)
         customer: Account
         audits: list[audit] = []
         rename = renaming("user", "customer")
@@ -263,11 +265,12 @@ def test_a_validator_cannot_rename_a_field_whose_models_refer_to_other_objects()
         deployed(first, teams=list[Team], games=list[RenamedGame])
 
 
-def test_a_validator_can_rename_a_field_whose_models_derive_their_references(caplog):
+def test_a_validator_can_rename_a_field_whose_models_derive_their_references():
     class Season(pydantic.BaseModel):
         games: list[Game]
 
     class RenamedSeason(pydantic.BaseModel):
+        __former_fields__ = ("games",)
         matches: list[Game]
         rename = renaming("games", "matches")
 
@@ -275,7 +278,6 @@ def test_a_validator_can_rename_a_field_whose_models_derive_their_references(cap
     first.instance.seasons.append(Season(games=[Game(home=[account()])]))
     [game] = deployed(first, seasons=list[RenamedSeason]).instance.seasons[0].matches
     assert game._host is game.home[0]
-    assert "has no field 'games'" in caplog.text
 
 
 @pytest.mark.parametrize("names", [*itertools.permutations(["teams", "players", "captains"])])

@@ -97,7 +97,7 @@ class Cluster:
         try:
             async with self.servers[number] as server:
                 await server.wait_closed()
-        except raft.Diverged as error:
+        except (raft.Diverged, raft.UnknownCommand) as error:
             self.exits[number] = str(error)
         except RuntimeError:
             with self.expected_stop():
