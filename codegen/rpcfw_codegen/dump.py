@@ -29,6 +29,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, TypedDict
 
+import msgspec
+
 from rpcfw._core.hints import UnresolvedAnnotation, is_protocol
 from rpcfw._core.interface import MethodSpec, Schema, ServiceSpec
 from rpcfw._core.interface.contract import contract_schema
@@ -55,6 +57,7 @@ from rpcfw_codegen.discover import (
 )
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.proto.compatibility import protobuf_schema
+from rpcfw_codegen.stored import StoredDescriber
 
 _NOT_PRODUCT: Final = {"conftest", "noxfile", "setup", "test", "tests"}
 
@@ -65,7 +68,7 @@ class Sources(TypedDict):
     Attributes:
         target: The files of the requested module, package or directory.
         interfaces: The file that declares each service.
-        types: The files of the services' base classes, messages, enums and errors.
+        types: The files of the services' base classes, messages, enums and errors, and of the stored types.
     """
 
     target: list[str]
@@ -73,24 +76,26 @@ class Sources(TypedDict):
     types: list[str]
 
 
-def services_in(text: str, directory: Path) -> list[Schema]:
-    """Return the schemas of the services in a module, package or directory, sorted by name.
+def document_in(text: str, directory: Path) -> tuple[Schema, Sources]:
+    """Return the contents of the schema file for a module, package or directory, and the files that declare them.
 
     Args:
         text: A module name, a file path, a package directory, or a directory of modules and packages.
         directory: The base directory for module names and relative paths.
     """
-    return _load(text, directory)[0]
-
-
-def _load(text: str, directory: Path) -> tuple[list[Schema], Sources]:
     unread: list[str] = []
     modules = [*_modules(text, directory, unread)]
     classes = [cls for module in modules for _, cls in classes_in(module, module.__name__, set())]
     declared = _declared_services(text, classes)
     implemented = {spec.name: spec for cls in classes for spec in _served_by(cls)}
     found = implemented | declared
-    if not found:
+    stored = StoredDescriber()
+    for cls in classes:
+        stored.add_replicated(cls)
+        stored.add_topics(cls)
+    for module in modules:
+        stored.add_topics(module)
+    if not (found or stored.types.places):
         raise CodegenError(
             f"{text} declares no interface; specify a module or directory that contains a class "
             "decorated with @rpcfw.service"
@@ -109,11 +114,12 @@ def _load(text: str, directory: Path) -> tuple[list[Schema], Sources]:
         if unread and not schema["declared"]:
             schema["unread"] = unread
         schemas.append(schema)
-    return schemas, _sources(modules, found)
+        stored.add_steps(spec, schema)
+    return document_of(schemas, msgspec.to_builtins(stored.types)), _sources(modules, found, stored.modules)
 
 
-def _sources(modules: list[ModuleType], services: dict[str, ServiceSpec]) -> Sources:
-    used = {cls.__module__ for spec in services.values() for cls in _classes_of(spec)}
+def _sources(modules: list[ModuleType], services: dict[str, ServiceSpec], stored: set[str]) -> Sources:
+    used = stored | {cls.__module__ for spec in services.values() for cls in _classes_of(spec)}
     return Sources(
         target=[file for module in modules if (file := _file_of(module.__name__))],
         interfaces={
@@ -340,9 +346,9 @@ def _targets_in(folder: Path) -> list[SourceModule]:
     ]
 
 
-def as_json(services: list[Schema]) -> str:
-    """Serialize schemas in the format that `rpcfw check` reads."""
-    text = json.dumps(document_of(services), indent=2, ensure_ascii=False) + "\n"
+def as_json(document: Schema) -> str:
+    """Serialize the contents of a schema file."""
+    text = json.dumps(document, indent=2, ensure_ascii=False) + "\n"
     return text.encode(errors="backslashreplace").decode()  # escapes lone surrogates
 
 
@@ -352,8 +358,8 @@ def main() -> None:
     os.dup2(2, 1)  # also for C libraries and child processes
     allows_stale_stubs.set(True)
     try:
-        services, sources = _load(sys.argv[1], Path.cwd())
-        document = json.dumps({**document_of(services), "sources": sources})
+        contents, sources = document_in(sys.argv[1], Path.cwd())
+        document = json.dumps({**contents, "sources": sources})
     except (CodegenError, InterfaceError) as error:
         document = json.dumps({"error": str(error)})
     with output:

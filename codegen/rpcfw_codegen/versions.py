@@ -29,7 +29,7 @@ from typing import Any
 
 import rpcfw._core.interface
 from rpcfw._core.interface import Schema
-from rpcfw._core.interface.schema_file import SchemaFileError, read_schemas
+from rpcfw._core.interface.schema_file import SchemaFileError, read_document
 from rpcfw._core.interface.versions.compatibility import compare_all, is_numbered
 from rpcfw._core.interface.versions.sides import SERVED, Sides, sides_of
 from rpcfw_codegen.dump import Sources, as_json
@@ -37,6 +37,7 @@ from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.methods import method_changes
 from rpcfw_codegen.proto.compatibility import protobuf_changes
 from rpcfw_codegen.routes import route_changes
+from rpcfw_codegen.stored import stored_changes
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -44,11 +45,11 @@ class Finding:
     """A single change to a service.
 
     Attributes:
-        service: The service name.
+        service: The service name, or empty for a change to a stored type.
         method: The changed method, or empty for a change to the service or a message type.
         path: The changed element, such as ``shop.Orders.place.coupon`` or the message field ``Order.price``.
         kind: The kind of change, such as "parameter added".
-        breaking: Whether the change makes existing calls fail between the old and the new version.
+        breaking: Whether the change makes existing calls fail between the two versions, or stored data unreadable.
         message: A description of the change, its effect and how to fix it.
         warning: Whether some data may be lost or rejected, such as a value that exists only in the new version.
     """
@@ -144,8 +145,9 @@ def check(old: str, new: str, *, directory: Path | None = None) -> Compatibility
         CodegenError: If either version cannot be loaded.
     """
     directory = directory or Path.cwd()
-    old_schemas, old_sources = _load(old, directory)
-    new_schemas, new_sources = _load(new, directory)
+    old_document, old_sources = load(old, directory)
+    new_document, new_sources = load(new, directory)
+    old_schemas, new_schemas = old_document["services"], new_document["services"]
     before, after = ({s["service"]: s for s in schemas} for schemas in (old_schemas, new_schemas))
     sides: dict[str, Sides] = {}
     with contextlib.suppress(LookupError, TypeError, AttributeError):  # an invalid schema is reported below
@@ -177,6 +179,15 @@ def check(old: str, new: str, *, directory: Path | None = None) -> Compatibility
                     change.warning,
                 )
             )
+    old_stored, new_stored = old_document.get("stored"), new_document.get("stored")
+    try:
+        changes = stored_changes(old_stored or {}, new_stored or {})
+    except (LookupError, ValueError) as error:
+        raise CodegenError(
+            f"the stored types in {old} or {new} are invalid ({error!r}); generate the file with "
+            "`rpcfw gen MODULE --schema`"
+        ) from error
+    findings += [Finding("", "", **dataclasses.asdict(change)) for change in changes]
     findings.sort(key=lambda finding: (not finding.breaking, not finding.warning))
     files = _shared_files(old_sources, new_sources)
     interfaces = old_sources["interfaces"].items() & new_sources["interfaces"].items()
@@ -188,6 +199,11 @@ def check(old: str, new: str, *, directory: Path | None = None) -> Compatibility
     ]
     for name in sorted(before.keys() & after):
         notes += [*_gaps(old, before[name], after[name]), *_gaps(new, after[name], before[name])]
+    if bool(old_stored) != bool(new_stored):
+        notes.append(
+            f"{new if old_stored else old} has no stored types, so they are not compared; if that version stores any, "
+            "save its whole package with `rpcfw gen PACKAGE --schema` of this release"
+        )
     return CompatibilityReport(
         old, new, len(before | after), tuple(findings), tuple(dict.fromkeys(notes)), tuple(shared)
     )
@@ -232,10 +248,12 @@ def schemas_of(side: str, directory: Path | None = None) -> list[Schema]:
     Raises:
         CodegenError: If the target cannot be loaded.
     """
-    return _load(side, directory or Path.cwd())[0]
+    schemas: list[Schema] = load(side, directory or Path.cwd())[0]["services"]
+    return schemas
 
 
-def _load(side: str, directory: Path) -> tuple[list[Schema], Sources]:
+def load(side: str, directory: Path) -> tuple[Schema, Sources]:
+    """Return the contents of a version's schema file, and the files that declare them. Raises CodegenError."""
     if side.lower().endswith(".json"):
         return _from_file(side, directory), Sources(target=[], interfaces={}, types=[])
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(_import_path())}
@@ -247,18 +265,19 @@ def _load(side: str, directory: Path) -> tuple[list[Schema], Sources]:
     document = json.loads(done.stdout)
     if "error" in document:
         raise CodegenError(f"{side}: {document['error']}")
-    return document["services"], document["sources"]
+    sources = document.pop("sources")
+    return document, sources
 
 
 def schema_document(side: str, directory: Path | None = None) -> str:
-    """Return the schemas of the services in a module or package as a JSON string.
+    """Return the schemas of the services and stored types in a module or package as a JSON string.
 
     Save the result to a file to use it with `check` later.
 
     Raises:
         CodegenError: If the target cannot be loaded.
     """
-    return as_json(schemas_of(side, directory))
+    return as_json(load(side, directory or Path.cwd())[0])
 
 
 def _import_path() -> list[str]:
@@ -271,9 +290,9 @@ def _import_path() -> list[str]:
     return list(dict.fromkeys([*own, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]))
 
 
-def _from_file(side: str, directory: Path) -> list[Schema]:
+def _from_file(side: str, directory: Path) -> Schema:
     try:
-        return read_schemas((directory / side).read_bytes())
+        return read_document((directory / side).read_bytes())
     except OSError as error:
         raise CodegenError(f"{side}: {error.strerror}; check the path of the schema file") from None
     except SchemaFileError as error:

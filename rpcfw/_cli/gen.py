@@ -6,7 +6,6 @@ import os
 from pathlib import Path
 
 from rpcfw._cli.output import Exit, put, put_text, say, to_json
-from rpcfw._core.interface.schema_file import document_of
 from rpcfw_codegen import (
     GeneratedFile,
     check,
@@ -14,11 +13,11 @@ from rpcfw_codegen import (
     generate_from_proto,
     generate_openapi,
     generate_proto,
-    schemas_of,
     stale,
     write,
 )
 from rpcfw_codegen.discover import require_source
+from rpcfw_codegen.versions import load
 
 
 def check_targets(targets: list[str]) -> None:
@@ -77,7 +76,8 @@ def check_files(files: list[GeneratedFile], *, as_json: bool) -> None:
 
 def print_schema(target: str) -> None:
     """Print the schemas of the target's interfaces. `rpcfw check` accepts this output instead of source code."""
-    put_text(to_json(document_of(schemas_of(target)), indent=2))
+    document, _ = load(target, Path.cwd())
+    put_text(to_json(document, indent=2))
 
 
 def check_versions(old: str, new: str, *, as_json: bool) -> None:

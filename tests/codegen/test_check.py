@@ -7,7 +7,7 @@ import json
 import pytest
 
 from rpcfw_codegen import CodegenError, check, schema_document, schemas_of
-from rpcfw_codegen.dump import as_json, services_in
+from rpcfw_codegen.dump import as_json, document_in
 from tests.codegen.conftest import Project
 
 OLD = """
@@ -222,7 +222,7 @@ def test_a_package_with_stale_stubs_is_compared(project: Project, old: str, new:
 def saved(project: Project, target: str, name: str) -> str:
     """Save a schema without a subprocess, and return its path."""
     project.forget()
-    (project.root / name).write_text(as_json(services_in(target, project.root)))
+    (project.root / name).write_text(as_json(document_in(target, project.root)[0]))
     return str(project.root / name)
 
 

@@ -11,7 +11,7 @@ from rpcfw._core.reflection import Reflection
 from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.auth import Login, Principal, StaticTokens
 from rpcfw_codegen import CodegenError, check, generate_proto, write
-from rpcfw_codegen.dump import as_json, services_in
+from rpcfw_codegen.dump import as_json, document_in
 
 pytestmark = pytest.mark.scenarios
 
@@ -159,7 +159,7 @@ def save(project, monkeypatch):
         project.forget()
         if locked:
             write(generate_proto("app", Path("protos")))
-        Path(f"{name}.json").write_bytes(as_json(services_in("app", project.root)).encode())
+        Path(f"{name}.json").write_bytes(as_json(document_in("app", project.root)[0]).encode())
         return project.loaded("app")
 
     return version
@@ -351,7 +351,7 @@ def test_a_note_names_each_class_that_is_not_compared(save, project, source):
 def test_a_note_names_a_module_that_may_hide_the_implementation(save, project, path, target):
     project.module("pkg/__init__.py", INTERFACE)
     project.module(f"{path}.py", "import missing_driver")
-    Path("old.json").write_text(as_json(services_in(target, project.root)))
+    Path("old.json").write_text(as_json(document_in(target, project.root)[0]))
     assert path.replace("/", ".") in check("old.json", "old.json").notes[0]
 
 

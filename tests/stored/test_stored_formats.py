@@ -17,7 +17,7 @@ import pytest
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import Schema, compare_all, service_schema, spec_of
 from rpcfw._core.interface.kinds import KINDS
-from rpcfw._core.interface.schema_file import FORMAT, SchemaFileError, document_of, read_schemas
+from rpcfw._core.interface.schema_file import FORMAT, SchemaFileError, document_of, read_document
 from rpcfw.naming.replicated.machine import RegistryMachine
 from rpcfw.registry import Registration
 from rpcfw.registry.zeroconf.records import query_ports_in, registration_of, txt_of
@@ -39,7 +39,7 @@ def written(document: Any) -> bytes:
 
 
 def test_a_schema_file_without_a_format_is_read_and_equals_the_same_interface_of_today() -> None:
-    released = read_schemas((FORMAT_0 / "schema.json").read_bytes())
+    released = read_document((FORMAT_0 / "schema.json").read_bytes())["services"]
     assert "format" not in json.loads((FORMAT_0 / "schema.json").read_bytes())
     assert compare_all(released, [TODAY]) == []
     assert compare_all([TODAY], released) == []
@@ -48,12 +48,12 @@ def test_a_schema_file_without_a_format_is_read_and_equals_the_same_interface_of
 def test_a_schema_file_declares_its_format_and_can_be_read_back() -> None:
     document = document_of([TODAY])
     assert document["format"] == FORMAT == 1
-    assert compare_all(read_schemas(written(document)), [TODAY]) == []
+    assert compare_all(read_document(written(document))["services"], [TODAY]) == []
 
 
 def test_fields_missing_from_a_schema_file_get_their_defaults() -> None:
     get = {"kind": "unary", "parameters": [], "result": {"kind": "int"}}
-    (schema,) = read_schemas(written({"service": "shop.Stock", "methods": {"get": get}}))
+    (schema,) = read_document(written({"service": "shop.Stock", "methods": {"get": get}}))["services"]
     assert (schema["version"], schema["doc"], schema["definitions"]) == ("1.0", "", {})
     said = {"name": "get", "doc": "", "raises": (), "timeout_s": None, "idempotent": False, "oneway": False}
     assert schema["methods"]["get"] == {**said, **get}
@@ -84,14 +84,14 @@ def test_a_schema_file_of_a_newer_version_is_rejected(document: Schema, unknown:
     with pytest.raises(
         SchemaFileError, match=r"^the file was written by a newer version of rpcfw \(.*\); upgrade rpcfw$"
     ) as caught:
-        read_schemas(written(document))
+        read_document(written(document))
     assert unknown in str(caught.value)
 
 
 @pytest.mark.parametrize("version", ["next", "1", None])
 def test_the_format_of_a_schema_file_must_be_an_integer(version: str | None) -> None:
     with pytest.raises(SchemaFileError, match=f"must be an integer, got {version!r}"):
-        read_schemas(written({"format": version, "services": []}))
+        read_document(written({"format": version, "services": []}))
 
 
 def test_the_stored_interface_has_a_type_of_each_kind() -> None:
@@ -164,7 +164,7 @@ def test_the_query_port_is_an_optional_entry_of_a_multicast_announcement() -> No
 
 def test_a_schema_file_without_services_is_rejected():
     with pytest.raises(SchemaFileError, match="the file contains no services"):
-        read_schemas(b"[]")
+        read_document(b"[]")
 
 
 # --------------------------------------------------------------------------------- a replicated registry

@@ -116,7 +116,7 @@ def check(
 ) -> None:
     """Compare two versions of your interfaces and report breaking changes.
 
-    A change is safe if old and new clients both work with old and new servers.
+    A change is safe if old and new clients both work with old and new servers, and stored data still loads.
 
     Examples:
       rpcfw check released.json shop.contract

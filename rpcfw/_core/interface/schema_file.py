@@ -28,13 +28,16 @@ class SchemaFileError(ValueError):
     """Raised when a file contains no schemas that this version of rpcfw can read."""
 
 
-def document_of(schemas: Iterable[Schema]) -> Schema:
-    """Return the contents of a schema file for the given schemas."""
-    return {"format": FORMAT, "services": [*schemas]}
+def document_of(schemas: Iterable[Schema], stored: Schema | None = None) -> Schema:
+    """Return the contents of a schema file for the given schemas and stored types."""
+    document = {"format": FORMAT, "services": [*schemas]}
+    if stored:
+        document["stored"] = stored
+    return document
 
 
-def read_schemas(data: bytes) -> list[Schema]:
-    """Parse a schema file and return its service schemas, sorted by name.
+def read_document(data: bytes) -> Schema:
+    """Parse a schema file. Return its "services", sorted by name, and its "stored" types if it has any.
 
     Raises SchemaFileError if the file is invalid or requires a newer version of rpcfw.
     """
@@ -60,9 +63,11 @@ def read_schemas(data: bytes) -> list[Schema]:
         raise SchemaFileError(
             "the file is valid JSON, but not a service schema; generate it with `rpcfw gen MODULE --schema`"
         )
-    if not found:
+    stored = document.get("stored") if isinstance(document, dict) else None
+    if not (found or stored):
         raise SchemaFileError("the file contains no services; generate it with `rpcfw gen MODULE --schema`")
-    return sorted(map(_completed, found), key=lambda schema: str(schema["service"]))
+    services = sorted(map(_completed, found), key=lambda schema: str(schema["service"]))
+    return document_of(services, stored)
 
 
 def _is_service(found: Any) -> bool:

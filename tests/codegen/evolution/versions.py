@@ -8,7 +8,7 @@ import typing
 from pathlib import Path
 
 from rpcfw_codegen import generate, generate_proto, write
-from rpcfw_codegen.dump import as_json, services_in
+from rpcfw_codegen.dump import as_json, document_in
 from tests.codegen.evolution.shapes import Record
 
 MODULES = ("contract", "recorder", "stubs", "stubs.contract", "skeletons", "skeletons.contract")
@@ -70,7 +70,7 @@ class Version:
         """Run `rpcfw gen contract --schema` without its subprocess, and return the path of the saved file."""
         path = self.folder / name
         with self.active():
-            path.write_text(as_json(services_in("contract", self.folder)), encoding="utf-8")
+            path.write_text(as_json(document_in("contract", self.folder)[0]), encoding="utf-8")
         return str(path)
 
     def record_of(self, value):

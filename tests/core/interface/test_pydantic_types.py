@@ -18,7 +18,7 @@ from typing_extensions import TypeAliasType
 
 import rpcfw
 from rpcfw._core.interface import Schema, schema_of, service_schema, spec_of
-from rpcfw._core.interface.schema_file import document_of, read_schemas
+from rpcfw._core.interface.schema_file import document_of, read_document
 from rpcfw._core.tree import node_of
 from rpcfw._core.tree.unions import is_untagged
 from rpcfw.errors import InterfaceError
@@ -147,7 +147,7 @@ def test_a_schema_file_with_an_untagged_union_keeps_the_format_of_earlier_releas
     schema = service_schema(service_with(Key | Text | Image | None))
     document = document_of([schema])
     assert document["format"] == 1
-    assert read_schemas(json.dumps(document).encode()) == [schema]
+    assert read_document(json.dumps(document).encode())["services"] == [schema]
 
 
 @pytest.mark.parametrize("holder", [model_with, dataclass_with])

@@ -52,7 +52,7 @@ def compare(old: Schema, new: Schema, sides: Sides = SERVED) -> list[Change]:
     # Only the schema of a single type has this key.
     if "type" in old:
         comparison = Comparison(*definitions)
-        return _changes(("", drift) for drift, _ in comparison.types(old["type"], new["type"], "value"))
+        return changes_of(("", drift) for drift, _ in comparison.types(old["type"], new["type"], "value"))
     # A schema without "constrained" does not record constraints, so they would all appear as changes.
     have_constraints = bool(old.get("constrained") and new.get("constrained"))
     are_full = bool(old.get("full_contract") and new.get("full_contract"))
@@ -62,7 +62,7 @@ def compare(old: Schema, new: Schema, sides: Sides = SERVED) -> list[Change]:
     comparison = Comparison(
         *definitions, constraints=have_constraints, full_contract=are_full, detailed=are_detailed, grpc=grpc
     )
-    return _changes(_service(old, new, comparison, sides))
+    return changes_of(_service(old, new, comparison, sides))
 
 
 def _grpc_level(old: Schema, new: Schema) -> Level:
@@ -103,12 +103,12 @@ def compare_all(old: Iterable[Schema], new: Iterable[Schema], sides: Sides = SER
             # If the checked code only imported the interface, its implementation may have been a test double. Removing
             # a test double breaks no client, so the removal is only a warning.
             level: Level = "warning" if schema.get("imported") else "breaking"
-            changes += _changes([("", Drift(name, "service removed", text, at_least=level))])
+            changes += changes_of([("", Drift(name, "service removed", text, at_least=level))])
     added = (Drift(name, "service added", "the service was added") for name in after if name not in before)
-    return changes + _changes(("", drift) for drift in added)
+    return changes + changes_of(("", drift) for drift in added)
 
 
-def _changes(found: Iterable[tuple[str, Drift]]) -> list[Change]:
+def changes_of(found: Iterable[tuple[str, Drift]]) -> list[Change]:
     """Convert schema differences to `Change` objects. Duplicates are merged, and the affected methods are listed.
 
     Each difference comes with the path of the method in which it was found, or "" if it concerns no method.
