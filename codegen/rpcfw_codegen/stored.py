@@ -16,7 +16,7 @@ from rpcfw._core.hints.shape import if_loaded
 from rpcfw._core.interface import Change, Schema, ServiceSpec, spec_of
 from rpcfw._core.interface.versions.compatibility import changes_of
 from rpcfw._core.interface.versions.drift import Drift, Level
-from rpcfw._core.stored_types import ChangedType, Layout, _fields_of, _types_in, check_numbers, layouts_of
+from rpcfw._core.stored_types import ChangedType, Layout, check_numbers, fields_of, layouts_of, types_in
 from rpcfw._core.tree import Choice, Node, Record, node_of
 
 
@@ -99,11 +99,11 @@ class StoredDescriber:
         keys = []
         nodes = [node_of(declared)]
         for node in nodes:  # also visits the nodes that the loop appends
-            is_class = not node.shape.is_wrapper if isinstance(node, Record) else _fields_of(node)
+            is_class = not node.shape.is_wrapper if isinstance(node, Record) else fields_of(node)
             if is_class or (isinstance(node, Choice) and not node.is_literal):
                 keys.append(self._keys.get((node.bare, is_state)) or self._describe(node, is_state))
             else:
-                nodes += [each for each in _types_in(node) if each not in nodes]
+                nodes += [each for each in types_in(node) if each not in nodes]
         return keys
 
     def _describe(self, node: Node, is_state: bool) -> str:
@@ -111,7 +111,7 @@ class StoredDescriber:
         self._keys[node.bare, is_state] = key
         if layouts := layouts_of(node.declared):
             described.numbers = layouts[0].numbers
-        fields = {each.name: each.node.declared for each in _fields_of(node)}
+        fields = {each.name: each.node.declared for each in fields_of(node)}
         if is_state:
             from rpcfw.raft.services.private_attributes.declarations import private_hints, private_names
 
