@@ -419,3 +419,10 @@ def test_the_error_for_a_named_tuple_does_not_offer_to_drop_the_field():
 def test_field_lists_cover_every_class_with_fields():
     assert field_lists(dict[str, roles("a")]) == []
     assert field_lists(list[Cat | Dog]) == [["kind", "units"], ["count", "kind"]]
+
+
+@pytest.mark.parametrize("new_class", [model, dataclass, struct, array])
+def test_a_class_that_has_lost_its_only_field_is_checked_too(new_class):
+    old = new_class(count=1)
+    assert dropped_from(old(count=5), new_class()) == ["count"]
+    assert dropped_from(old(), new_class()) == []
