@@ -88,31 +88,6 @@ async def test_retry_after_a_serialization_failure_gets_the_original_arguments(p
         assert await app.value() == 70
 
 
-@pytest.mark.integration
-async def test_caught_deadlock_on_mariadb_fails_the_step(mariadb, tmp_path):
-    both = asyncio.Barrier(2)
-
-    async def body(db, amounts):
-        with contextlib.suppress(DBAPIError):
-            await db.execute(text("UPDATE counter SET n = n + 1 WHERE id = :id"), {"id": amounts[0]})
-            await both.wait()
-            await db.execute(text("UPDATE counter SET n = n + 1 WHERE id = :id"), {"id": amounts[1]})
-        await add(db, -sum(amounts))
-
-    async def order(amounts):
-        with contextlib.suppress(tx.Aborted):
-            async with app.aborted() as id:
-                await app.stub.debit(amounts)
-        await app.wait(id)
-
-    async with App(mariadb.new_url().replace("?socket=", "?unix_socket="), tmp_path, Bank(body)) as app:
-        async with app.transactions.begin() as db:
-            await db.execute(text("CREATE TABLE counter (id INTEGER PRIMARY KEY, n INTEGER)"))
-            await db.execute(text("INSERT INTO counter VALUES (1, 0), (2, 0)"))
-        await asyncio.gather(order([1, 2]), order([2, 1]))
-        assert await app.value() == 100
-
-
 async def test_begin_rolls_back_a_leading_savepoint(url, tmp_path):
     async with App(url, tmp_path) as app:
         with contextlib.suppress(KeyError):

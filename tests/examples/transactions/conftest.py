@@ -21,8 +21,8 @@ def postgresql() -> Iterator[Postgresql]:
 
 @pytest.fixture(scope="session")
 def mariadb() -> Iterator[Mariadb]:
-    """Provide a MariaDB server."""
-    with owned(Mariadb()) as server:
+    """Provide a MariaDB server with snapshot isolation, which is the default since MariaDB 11.6.2."""
+    with owned(Mariadb("--innodb-snapshot-isolation=ON")) as server:
         asyncio.run(server.start())
         yield server
 
