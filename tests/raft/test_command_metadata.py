@@ -1,6 +1,7 @@
 """A command that reads the call's metadata fails, on every member and in every replay."""
 
 import asyncio
+import inspect
 import logging
 from pathlib import Path
 from unittest import mock
@@ -142,13 +143,39 @@ def test_logging_code_finds_the_metadata_empty_and_the_command_finishes(place, c
     assert [(record.tenant, record.funcName) for record in saving] == [("-", "save_for")] * 3
 
 
-def test_an_exception_in_a_logging_filter_is_printed_and_the_command_finishes(caplog, capsys):
-    filters = [lambda _: rpcfw.current_call().metadata["tenant"]]
-    with caplog.at_level(logging.INFO, "notes"), mock.patch.object(logger, "filters", filters):
+def required_tenant(*_):
+    return rpcfw.current_call().metadata["tenant"]
+
+
+@pytest.mark.parametrize("place", ["filter", "factory", "adapter"])
+def test_an_exception_in_logging_code_is_printed_and_the_command_finishes(place, caplog, capsys):
+    adapter = logging.LoggerAdapter(logger)
+    adapter.process = required_tenant
+    patches = {
+        "filter": mock.patch.object(logger, "filters", [required_tenant]),
+        "factory": mock.patch.object(logger, "makeRecord", required_tenant),
+        "adapter": mock.patch(f"{__name__}.logger", adapter),
+    }
+    with caplog.at_level(logging.INFO, "notes"), patches[place]:
         save_for_north()
         with pytest.raises(LookupError):  # outside a command, logging behaves as usual
             logger.info("outside")
     assert "KeyError: 'tenant'" in capsys.readouterr().err
+
+
+def test_a_handler_that_skips_the_frames_of_logging_finds_its_caller(caplog):
+    """loguru's documented `InterceptHandler` does that."""
+    callers = []
+
+    def find_caller(_):
+        frame = inspect.currentframe().f_back
+        while frame.f_code.co_filename == logging.__file__:
+            frame = frame.f_back
+        callers.append(frame.f_code.co_name)
+
+    with caplog.at_level(logging.INFO, "notes"), mock.patch.object(logger, "filters", [find_caller]):
+        save_for_north()
+    assert set(callers) == {"save_for", "log_and_save"}
 
 
 def test_the_processor_of_the_structlog_recipe_works_in_a_command(caplog):
