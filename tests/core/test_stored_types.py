@@ -426,3 +426,17 @@ def test_a_class_that_has_lost_its_only_field_is_checked_too(new_class):
     old = new_class(count=1)
     assert dropped_from(old(count=5), new_class()) == ["count"]
     assert dropped_from(old(), new_class()) == []
+
+
+def test_a_dict_that_becomes_a_class_does_not_lose_its_other_keys():
+    old = dataclasses.make_dataclass("Order", [("line", dict[str, int])])
+    new = dataclasses.make_dataclass("Order", [("line", dataclass(count=1))])
+    assert dropped_from(old({"count": 2, "price": 3}), new) == ["price"]
+
+
+def test_the_default_of_a_field_is_that_of_its_own_class():
+    def invoice(line):
+        return dataclasses.make_dataclass("Invoice", [("count", int), ("unit", str), ("line", line)])
+
+    line = dataclass(count=1, unit="kg")
+    assert dropped_from(invoice(line)(1, "t", line(2)), invoice(dataclass(count=1))) == []

@@ -276,6 +276,7 @@ async def test_a_snapshot_from_the_leader_may_lose_fields_but_not_change_values(
     new = account("cents", "only_on_the_leader")
     follower = machine_of(accounts=list[account("cents")])
     for state in snapshot(list[new], [new(500, 2)]), machine_of(bonus=list[int]).save():
+        follower.applied = 1
         async with follower.prepared(state, may_drop=True):
             follower.load(state)
     assert "this member has no field Account.only_on_the_leader" in caplog.text
@@ -457,3 +458,21 @@ def test_a_rename_is_found_although_another_class_has_the_old_name():
     state = snapshot(list[tuple[old, other]], [(old(500), other())])
     with pytest.raises(ValueError, match="Account has no field 'cents'"):
         machine_of(accounts=list[tuple[account("balance"), other]]).load(state)
+
+
+async def test_a_new_member_does_not_load_the_snapshot_of_the_leader_without_a_field():
+    """Otherwise, replacing the members one at a time would erase a renamed field."""
+    old = account("cents")
+    joining = machine_of(accounts=list[account("balance")])
+    with pytest.raises(rpcfw.RpcError, match="Account has no field 'cents'"):
+        async with joining.prepared(snapshot(list[old], [old(500)]), may_drop=True):
+            pass
+
+
+def test_a_field_that_changes_to_a_smaller_class_is_checked_although_both_classes_remain():
+    full, small = account("street", "vat"), dataclasses.make_dataclass("Address", [("street", int, 0)])
+    old = dataclasses.make_dataclass("Customer", [("seat", full), ("home", small), ("billing", full)])
+    new = dataclasses.make_dataclass("Customer", [("seat", full), ("home", small), ("billing", small)])
+    state = snapshot(list[old], [old(full(), small(), full(1, 2))])
+    with pytest.raises(ValueError, match="Address has no field 'vat'"):
+        machine_of(accounts=list[new]).load(state)
