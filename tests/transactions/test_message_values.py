@@ -96,13 +96,13 @@ async def test_a_member_is_only_named_if_it_would_change(file):
 
 async def test_a_new_field_of_a_named_member_is_not_dropped(file):
     newer = create_model("Withdrawal", cents=int, fee=(int, 0))
-    entry = create_model("Entry", change=Deposit | newer)
+    entry = create_model("Entry", change=create_model("Deposit", cents=int, fee=(int, 0)) | newer)
     received = []
     async with application(file, tx.Topic("changes", Entry), received.append) as app:
         await send(app, WITHDRAWAL, topic=tx.Topic("changes", Entry))
         await app.wait_idle(30)
-        await send(app, entry(change=newer(cents=5)), topic=tx.Topic("changes", entry))
-        assert "lacks the fields ['fee']" in await error_of(app)
+        await send(app, entry(change=newer(cents=5, fee=1)), topic=tx.Topic("changes", entry))
+        assert "Withdrawal.fee" in await error_of(app)
     assert received == [WITHDRAWAL]
 
 

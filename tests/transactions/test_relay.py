@@ -121,59 +121,41 @@ MAKERS = {
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
 @pytest.mark.parametrize("change", ["added", "removed"])
-async def test_an_added_field_waits_for_a_new_instance_but_a_removed_one_does_not(file, make, change):
-    narrow, wide = (tx.Topic("refunds", list[cls := make(names)]) for names in ("a", "ab"))
-    received, message = [], [cls(a=1, b=2)]
-    for topic in (narrow, wide) if change == "added" else (wide, narrow):
-        async with application(file, topic, received.append):
-            await asyncio.sleep(0.002)
-    async with application(file, narrow, received.append) as app:
-        await send(app, message, topic=wide)
-        if change == "removed":
-            await app.wait_idle(60)
-            assert received[0][0].a == 1
-            return
-        assert "lacks the fields" in await error_of(app)
-    async with application(file, wide, received.append) as app:
+async def test_a_field_waits_for_an_instance_that_has_it_or_lists_it_as_former(file, make, change):
+    narrow, wide = map(make, ("a", "ab"))
+    received, message = [], [wide(a=1, b=2)]
+    async with application(file, tx.Topic("refunds", list[narrow]), received.append) as app:
+        await send(app, message, topic=tx.Topic("refunds", list[wide]))
+        assert "Refund.b" in await error_of(app)
+    narrow.__former_fields__ = ("b",)
+    deployed = wide if change == "added" else narrow
+    async with application(file, tx.Topic("refunds", list[deployed]), received.append) as app:
         await app.wait_idle(60)
-    assert received == [message]
+    assert received == [message if change == "added" else [narrow(a=1)]]
 
 
 @pytest.mark.parametrize(
-    ("before", "after"), [(["abc", "a", "ab"], "a"), (["a"], "ac")], ids=["added again", "unrelated deploy"]
+    ("before", "after"),
+    [(["abc", "a", "ab"], "a"), (["a"], "ac"), (["ab", "a"], "a")],
+    ids=["added again", "unrelated deploy", "removed"],
 )
-async def test_a_new_field_is_not_mistaken_for_a_removed_one(file, before, after):
+async def test_a_field_waits_whatever_versions_ran_before(file, before, after):
     *earlier, sent, relayed = (
         tx.Topic("refunds", MAKERS["dataclass"](each)) for each in (*before, "ab", after)
     )
     for topic in earlier:
         async with application(file, topic, print):
-            await asyncio.sleep(0.002)  # types and messages have timestamps in milliseconds
+            pass
     async with sender(file) as web:
         await send(web, sent.type(1, 2), topic=sent)
-        await asyncio.sleep(0.002)
     async with application(file, relayed, print) as app:
-        assert "lacks the fields ['b']" in await error_of(app)
-
-
-async def test_a_field_stays_removed_after_an_old_instance_has_come_and_gone(file):
-    narrow, wide = (tx.Topic("refunds", MAKERS["dataclass"](names)) for names in ("a", "ab"))
-    async with application(file, wide, print):
-        await asyncio.sleep(0.002)
-    async with application(file, narrow, (received := []).append) as app:
-        await asyncio.sleep(0.002)
-        async with application(file, wide, print):
-            pass
-        await send(app, wide.type(1, 2), topic=wide)
-        await app.wait_idle(60)
-    assert received == [narrow.type(1)]
+        assert "Refund.b" in await error_of(app)
 
 
 async def test_a_field_can_be_removed_while_another_class_keeps_it(file):
     old, new, sibling = map(MAKERS["dataclass"], ("ab", "a", "ab"))
+    new.__former_fields__ = ("b",)
     wide, narrow = (tx.Topic("refunds", tuple[each, sibling]) for each in (old, new))
-    async with application(file, wide, print):
-        await asyncio.sleep(0.002)
     async with application(file, narrow, (received := []).append) as app:
         await send(app, (old(1, 2), sibling(3, 4)), topic=wide)
         await app.wait_idle(60)
@@ -187,7 +169,7 @@ async def test_a_new_field_that_distinguishes_the_items_of_a_set_waits(file):
     )
     async with application(file, tx.Topic("tags", set[old]), [].append) as app:
         await send(app, {new(1, 1), new(1, 2)}, topic=tx.Topic("tags", set[new]))
-        assert "lacks the fields ['b']" in await error_of(app)
+        assert "Tag.b" in await error_of(app)
 
 
 class Cash(msgspec.Struct, tag=True, frozen=True):
@@ -233,7 +215,7 @@ async def test_a_new_field_of_a_type_with_a_custom_encoding_waits(file, make):
     old, new = (tx.Topic("refunds", make(names)) for names in ("a", "ab"))
     async with application(file, old, [].append) as app:
         await send(app, new.type(a=1, b=2), topic=new)
-        assert "lacks the fields ['b']" in await error_of(app)
+        assert "has no field 'b'" in await error_of(app)
 
 
 async def test_a_new_field_is_not_mistaken_for_that_of_another_item(file):
@@ -242,7 +224,7 @@ async def test_a_new_field_is_not_mistaken_for_that_of_another_item(file):
     old, new = (tx.Topic("paid", tuple[list[cash | both], set[int]]) for cash in (Cash, wider))
     async with application(file, old, [].append) as app:
         await send(app, ([wider(1, 2), both(1, 2)], set()), topic=new)
-        assert "lacks the fields ['code']" in await error_of(app)
+        assert "Cash.code" in await error_of(app)
 
 
 async def test_an_error_is_stored_in_any_character_set(url):
@@ -262,10 +244,10 @@ async def test_a_new_field_inside_json_text_waits(file):
     )
     async with application(file, narrow, print) as app:
         await send(app, wide.type(payload='{"a": 1, "b": 2}'), topic=wide)
-        assert "lacks the fields ['b']" in await error_of(app)
+        assert "Refund.b" in await error_of(app)
 
 
-async def test_a_key_that_a_serializer_adds_is_not_an_unknown_field(file):
+async def test_a_key_that_a_serializer_added_to_a_message_without_layouts_must_be_listed(file):
     class Sale(pydantic.BaseModel):
         sku: str
 
@@ -276,6 +258,8 @@ async def test_a_key_that_a_serializer_adds_is_not_an_unknown_field(file):
     sale, received = Sale(sku="tea"), []
     async with application(file, tx.Topic("sold", Sale), received.append) as app:
         await send(app, sale.model_dump(), topic=tx.Topic("sold", dict[str, str]))  # as 0.3.0 stores it
+        assert "Sale.type" in await error_of(app)
+        Sale.__former_fields__ = ("type",)
         await app.wait_idle(60)
     assert received == [sale]
 
@@ -468,16 +452,6 @@ async def test_dead_letters_are_parked_discarded_and_retried(url):
     assert (sinks.first, sinks.second) == ([1, 3], [3, 1])
 
 
-@pytest.mark.slow
-async def test_an_operator_can_drop_unknown_fields(file):
-    narrow, wide = (tx.Topic("refunds", MAKERS["dataclass"](names)) for names in ("a", "ab"))
-    async with application(file, narrow, (received := []).append) as app:
-        await send(app, wide.type(1, 2), topic=wide)
-        await command(*(await error_of(app)).split("`")[1].split()[2:], "-d", file)
-        await app.wait_idle(60)
-    assert received == [narrow.type(1)]
-
-
 async def test_a_retried_message_does_not_wait_for_the_pause_of_a_later_one(file, monkeypatch):
     monkeypatch.setattr(_relay, "_pause_s", lambda row: 1000)
     sinks = Sinks({2})
@@ -506,18 +480,6 @@ async def test_redis_receives_the_output_of_a_serializer_in_place_of_a_secret(fi
         await send(app, Card(number="12345678"), topic=topic)
         await app.wait_idle(60)
     assert json.loads(entries.get_nowait()["body"]) == {"number": "5678"}
-
-
-async def test_a_field_is_dropped_from_a_message_that_is_older_than_every_recorded_type(file):
-    narrow, wide = (tx.Topic("refunds", MAKERS["dataclass"](names)) for names in ("a", "ab"))
-    async with sender(file) as web:
-        await send(web, wide.type(1, 2), topic=wide)
-        async with web.begin() as db:  # as release 0.3.0 leaves it
-            await db.execute(text("UPDATE rpcfw_outbox SET sent_at = sent_at - 1000"))
-            await db.execute(text("DELETE FROM rpcfw_steps"))
-    async with application(file, narrow, (received := []).append) as app:
-        await app.wait_idle(60)
-    assert received == [narrow.type(1)]
 
 
 @pytest.mark.parametrize(("age_s", "pause_s"), [(0, 0.1), (20, 5), (3600, 60)])

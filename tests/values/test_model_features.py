@@ -18,15 +18,13 @@ from pydantic.dataclasses import dataclass
 import rpcfw
 import rpcfw.raft
 from rpcfw import transactions as tx
-from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.common.functions import joined
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.snapshot import ROW, snapshot
+from rpcfw._core.stored_types import dropped_fields, layouts_of
 from rpcfw.http import Http, Query, get, post
 from rpcfw.middleware.idempotency.digest import digest_of
 from rpcfw.raft.services import values as state
 from rpcfw.raft.services.layout import description_of, union_names
-from rpcfw.transactions._versions import TypeVersion
 from rpcfw.transactions.redis import _with_secrets
 from tests.support.one_tenant import one_tenant_cache
 
@@ -251,22 +249,14 @@ def test_replicas_do_not_compare_outcomes_whose_union_members_have_other_names()
     assert union_names(Cat | None) == ""
 
 
-def losses_of(declared, body):
-    version = TypeVersion(None, "shop", tx.Topic("homes", declared))
-    plan = plan_of(declared, reveal=True, stored=True, names_members=False)
-    message = plan.decode_stored(body)
-    reencoded = joined(plan.encode(message))
-    return [dropped for _, dropped, _ in version._losses(body, message, reencoded)]
-
-
 def test_the_outbox_notices_a_new_field_in_the_member_of_an_untagged_union():
     body = msgspec.msgpack.encode({"pet": {"name": "Rex", "age": 3}, "owner": "Ada"})
-    assert losses_of(Home, body) == [{"age"}]
+    assert [key for _, key in dropped_fields(Home, body, [])] == ["age"]
 
 
-def test_the_type_row_of_a_pydantic_dataclass_has_no_aliases():
-    version = TypeVersion(None, "shop", tx.Topic("orders", Order))
-    assert msgspec.msgpack.decode(version._fields) == [["item_count", "tags"]]
+def test_the_stored_layout_of_a_pydantic_dataclass_has_no_aliases():
+    [layout] = layouts_of(Order)
+    assert [*layout.defaults] == ["item_count", "tags"]
 
 
 def test_a_redis_stream_receives_the_secret_in_an_aliased_field_of_a_pydantic_dataclass():
