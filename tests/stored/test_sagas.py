@@ -1,16 +1,22 @@
-"""Rows of `rpcfw_transactions` and `rpcfw_steps`. Never regenerate these samples. Add one for each new format."""
+"""Rows of the `rpcfw_*` tables. Never regenerate these samples. Add one for each new format."""
 
+import enum
 from pathlib import Path
 
+import pydantic
 import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import rpcfw
-from rpcfw.transactions import AbortReason
+from rpcfw._core.stored_types import Layout
+from rpcfw.transactions import AbortReason, Topic
 from rpcfw.transactions._held import held_steps
 from rpcfw.transactions._log import _decode
+from rpcfw.transactions._participant import stored_method
+from rpcfw.transactions._store import now_ms
 from tests.transactions.shop import App
+from tests.transactions.test_relay import application, error_of
 
 WITHOUT_REASON = (
     '{"gid":"a","timeout_s":30.0,"action":"undo","outcome":"aborted","branches":[],"owner":"b","attempt":2}'
@@ -76,3 +82,40 @@ async def test_the_origins_tenants_and_methods_of_steps_are_read(tmp_path: Path)
             ("of no tenant", "north"),
             ("of no tenant", "south"),
         ]
+
+
+METHOD_WITH_LAYOUTS = (
+    b'Stock/take\n{":layouts":{"line":[["Line",{"count":"AQ==","id":"","wallet":null},{}],'
+    b'["Wallet",{},{"CASH":1,"CARD":2}]]}}'
+)
+
+
+def test_the_layouts_of_a_step_are_read() -> None:
+    method = stored_method(METHOD_WITH_LAYOUTS)
+    assert (method.path, method.layouts_of("return")) == ("Stock/take", [])
+    assert method.layouts_of("line") == [
+        Layout("Line", {"count": b"\x01", "id": b"", "wallet": None}),
+        Layout("Wallet", {}, {"CASH": 1, "CARD": 2}),
+    ]
+
+
+MESSAGE_WITH_LAYOUTS = """INSERT INTO rpcfw_outbox
+    (id, application, format, topic, message_key, body, sent_at, due_at, error, layouts) VALUES
+('01a2fc5447507fe9b22e73c409568217', 'shop', 1, 'sold', 'tea', X'82A677616C6C657402A5636F756E7401', :now, 0, '',
+    X'9293A44C696E6582A5636F756E74C40101A677616C6C6574C08093A657616C6C65748082A44341534801A44341524402')"""
+
+
+def topic_with(members: str) -> Topic[pydantic.BaseModel]:
+    return Topic("sold", pydantic.create_model("Line", wallet=enum.Enum("Wallet", members)))
+
+
+async def test_the_layouts_of_a_message_are_read(tmp_path: Path) -> None:
+    # The message has the wallet CARD, and a count with its default.
+    url, received = f"sqlite:///{tmp_path}/shop.db", []
+    async with application(url, topic_with("CASH BONUS CARD"), received.append) as app:
+        async with app.begin() as db:
+            await db.execute(text(MESSAGE_WITH_LAYOUTS), {"now": now_ms()})
+        assert "Wallet.CARD" in await error_of(app)
+    async with application(url, topic_with("CASH CARD"), received.append) as app:
+        await app.wait_idle(60)
+    assert [line.wallet.name for line in received] == ["CARD"]
