@@ -12,9 +12,9 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Literal
 
 from sqlalchemy.engine import make_url
-from sqlalchemy.schema import CreateIndex, CreateTable
+from sqlalchemy.schema import CreateColumn, CreateIndex, CreateTable
 
-from examples.transactions.database.interface import Database, Held
+from examples.transactions.database.interface import Database, Held, Tables
 from examples.transactions.database.server import Again, CommitUnknown
 from rpcfw import transactions as tx
 from rpcfw.transactions.sqlalchemy import metadata
@@ -24,6 +24,14 @@ Dialect = Literal["sqlite", "postgresql", "mysql"]
 _DIALECTS: dict[str, Dialect] = {
     "postgres": "postgresql", "postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql"
 }  # fmt: skip
+_COLUMNS = (
+    "SELECT 1 FROM information_schema.columns WHERE table_name = 'rpcfw_outbox' AND column_name = 'layouts'"
+)
+_LAYOUTS_COLUMN = {
+    "sqlite": "SELECT 1 FROM pragma_table_info('rpcfw_outbox') WHERE name = 'layouts'",
+    "postgresql": f"{_COLUMNS} AND table_schema = current_schema()",
+    "mysql": f"{_COLUMNS} AND table_schema = database()",
+}
 _PARAMETER = re.compile(r":(\w+)")
 
 
@@ -67,9 +75,16 @@ class DatabaseStore:
         return isinstance(error, CommitUnknown) or isinstance(error.__cause__, Again)
 
     async def open(self) -> None:
-        """Detect the dialect."""
+        """Detect the dialect, and migrate an outbox that lacks the column `layouts`."""
         kind = await self._database.transact(lambda tables: getattr(tables, "dialect", ""))
         self.dialect = _DIALECTS.get(kind, "sqlite")
+        await self._database.transact(self._migrate)
+
+    def _migrate(self, tables: Tables) -> None:
+        if not tables.rows(_LAYOUTS_COLUMN[self.dialect]):
+            dialect = make_url(f"{self.dialect}://").get_dialect()()
+            column = CreateColumn(metadata.tables["rpcfw_outbox"].c.layouts).compile(dialect=dialect)
+            tables.run(f"ALTER TABLE rpcfw_outbox ADD COLUMN {column}")
 
     async def close(self) -> None:
         """Leave the database open, because it belongs to the caller."""
