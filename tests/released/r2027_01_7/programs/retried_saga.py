@@ -68,6 +68,7 @@ async def main() -> None:
     database = pathlib.Path("shop.db")
     with contextlib.closing(sqlite3.connect(database)) as connection:
         connection.executescript(STORED.read_text())
+        connection.execute("ALTER TABLE rpcfw_outbox ADD COLUMN layouts BLOB")
     await asyncio.to_thread(sell, database, "milk")
     transactions = application(database)
     stock = transactions.stub(Stock)
