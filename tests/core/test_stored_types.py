@@ -440,3 +440,10 @@ def test_the_default_of_a_field_is_that_of_its_own_class():
 
     line = dataclass(count=1, unit="kg")
     assert dropped_from(invoice(line)(1, "t", line(2)), invoice(dataclass(count=1))) == []
+
+
+def test_a_default_that_identifies_the_member_of_a_union_is_not_dropped():
+    deposit, withdrawal = (pydantic.create_model(name, cents=int) for name in ("Deposit", "Withdrawal"))
+    with_fee = pydantic.create_model("Withdrawal", cents=int, fee=(int, 0))
+    data = msgspec.msgpack.encode({"cents": 5, "fee": 0})
+    assert [*dropped_fields(deposit | withdrawal, data, layouts_of(deposit | with_fee))] == [(deposit, "fee")]
