@@ -82,7 +82,9 @@ def _note_rollback(context: ExceptionContext) -> None:
     is_from_server = isinstance(context.sqlalchemy_exception, DBAPIError) and not context.is_disconnect
     if context.dialect.name not in _DIALECTS or connection is None or not is_from_server:
         return
-    code = next(iter(context.original_exception.args), None)
+    cause = context.original_exception
+    # MariaDB's own driver only has the number in `errno`.
+    code = getattr(cause, "errno", None) or next(iter(cause.args), None)
     if code == _NO_SUCH_SAVEPOINT:  # leaving `begin_nested()` would hide the error that removed the savepoint
         check_not_rolled_back(connection)
     transaction = connection.get_transaction()
@@ -90,7 +92,7 @@ def _note_rollback(context: ExceptionContext) -> None:
         return
     if code in _ALWAYS_ROLL_BACK or (code == _LOCK_WAIT_TIMEOUT and _rolls_back_on_timeout(connection)):
         # A copy has no traceback, which would keep the transaction alive.
-        _rollbacks[transaction] = _Rollback(context.statement, copy.copy(context.original_exception))
+        _rollbacks[transaction] = _Rollback(context.statement, copy.copy(cause))
         event.listen(connection, "commit", _reject_commit)
 
 

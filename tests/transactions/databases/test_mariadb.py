@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 
+import pymysql
 import pytest
 from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
@@ -138,6 +139,28 @@ async def test_a_sync_session_commits_again_after_a_rollback(url, send_first):
             db.commit()
         await app.wait_idle(60)
     assert received == orders(url) == [2]
+
+
+class ErrorWithErrno(pymysql.OperationalError):
+    """An error of MariaDB's own driver, which only has the text in `args`."""
+
+    def __init__(self, errno, *_, **__):
+        super().__init__("the record has changed")
+        self.errno = errno
+
+
+async def test_a_driver_may_report_the_number_of_an_error_in_errno(url, monkeypatch):
+    monkeypatch.setitem(pymysql.err.error_map, ROW_CHANGED, ErrorWithErrno)
+    app, _ = application(url)
+    async with app:
+        with Session(sync_engine(url)) as db:
+            db.execute(text("SELECT n FROM counter"))
+            change_elsewhere(url)
+            with pytest.raises(DBAPIError, match="the record has changed"):
+                db.execute(COUNT, {"id": 1})
+            app.send_sync(db, SOLD, 1)
+            with pytest.raises(DBAPIError, match="roll back and run it again"):
+                db.commit()
 
 
 def test_a_session_that_does_not_use_the_library_is_left_alone(url):
