@@ -447,3 +447,31 @@ def test_a_default_that_identifies_the_member_of_a_union_is_not_dropped():
     with_fee = pydantic.create_model("Withdrawal", cents=int, fee=(int, 0))
     data = msgspec.msgpack.encode({"cents": 5, "fee": 0})
     assert [*dropped_fields(deposit | withdrawal, data, layouts_of(deposit | with_fee))] == [(deposit, "fee")]
+
+
+def test_a_named_member_of_a_union_is_not_read_as_a_class_with_defaults():
+    card, gift = model(cents=0), pydantic.create_model("Gift", cents=(int, 0))
+    data = bytes(joined(plan_of(card | gift, reveal=True, stored=True).encode(card(cents=500))))
+    assert dropped(card | gift, data, layouts_of(card | gift)) == []
+    with pytest.raises(ChangedType, match="run a version that has the union"):
+        dropped(card, data, layouts_of(card | gift))
+
+
+class Extras(pydantic.BaseModel, extra="allow"):
+    source: str
+
+
+class Totals(pydantic.BaseModel):
+    source: str
+
+    @pydantic.computed_field
+    def id(self) -> int:
+        return 1
+
+
+@pytest.mark.parametrize("meta", [Extras, Totals])
+def test_an_extra_or_computed_field_may_have_the_name_of_another_class_s_field(meta):
+    order = pydantic.create_model("Order", id=int, meta=meta)
+    stored = {"id": 1, "meta": {"source": "web", "id": 2}}
+    assert dropped(order, stored, layouts_of(order)) == []
+    assert dropped(order, stored, layouts_from(field_lists(order))) == []

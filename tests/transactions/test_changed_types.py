@@ -1,5 +1,6 @@
 """A follow-up, a duplicate or a message waits if a changed class would alter or drop one of its stored values."""
 
+import collections
 import enum
 import json
 import re
@@ -501,3 +502,11 @@ async def test_the_rows_of_topic_types_are_kept_and_not_listed(file, tmp_path):
         await app.transactions._instance.log.prune(0)
         assert await held_steps(app.store) == []
         assert await app.value("SELECT id FROM rpcfw_steps") == "topic-fields"
+
+
+async def test_the_error_for_a_shortened_named_tuple_does_not_offer_to_drop_its_field(file):
+    longer, shorter = (collections.namedtuple("Transfer", names) for names in ("payer fee", "payer"))
+    await leave_waiting(file, longer("ada", 5))
+    error = await delivery_error(file, shorter)
+    assert "run a version that has the field" in error
+    assert "--drop-unknown-fields" not in error
