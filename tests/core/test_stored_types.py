@@ -70,6 +70,12 @@ def roles(names, name="Role", kind=enum.Enum):
     return kind(name, names)
 
 
+def narrowed_union():
+    """Return two versions of a class with equal layouts, of which the second has lost a union."""
+    card, gift = (pydantic.create_model(name, cents=(int, 0)) for name in ("Card", "Gift"))
+    return [pydantic.create_model("Order", pay=pay, gifts=list[gift]) for pay in (card | gift, card)]
+
+
 def compare(old, new):
     check_numbers(layouts_of(old), layouts_of(new))
 

@@ -20,7 +20,7 @@ from rpcfw.raft.services.arguments import completed
 from rpcfw.raft.services.checkpoints import Checkpoints
 from rpcfw.raft.services.state_machine import ServiceMachine
 from rpcfw.raft.snapshots import Snapshots
-from tests.core.test_stored_types import named_tuple
+from tests.core.test_stored_types import named_tuple, narrowed_union
 from tests.raft.test_replicated_deploys import simulated, version
 from tests.raft.test_replicated_state import machine_of
 from tests.raft.test_safe_changes import lead
@@ -476,3 +476,11 @@ def test_a_field_that_changes_to_a_smaller_class_is_checked_although_both_classe
     state = snapshot(list[old], [old(full(), small(), full(1, 2))])
     with pytest.raises(ValueError, match="Address has no field 'vat'"):
         machine_of(accounts=list[new]).load(state)
+
+
+def test_a_command_is_not_applied_if_a_union_has_become_one_of_its_classes():
+    old, narrowed = (ServiceMachine(bank(each)) for each in narrowed_union())
+    entry = logged(old, {"pay": {"$member": "Card", "$value": {"cents": 5}}, "gifts": []})
+    assert old.instance.accounts[0].pay.cents == 5
+    with pytest.raises(raft.UnknownCommand, match="Card was stored in a union"):
+        narrowed.apply(entry)

@@ -22,6 +22,7 @@ from rpcfw.transactions._log import request
 from rpcfw.transactions._outbox import change_messages
 from rpcfw.transactions._store import new_id
 from rpcfw.transactions.coordinator.machine import Resume
+from tests.core.test_stored_types import narrowed_union
 from tests.transactions.shop import SESSION, App, eventually
 from tests.transactions.test_command import command
 from tests.transactions.test_relay import application, error_of, send, sender
@@ -510,3 +511,13 @@ async def test_the_error_for_a_shortened_named_tuple_does_not_offer_to_drop_its_
     error = await delivery_error(file, shorter)
     assert "run a version that has the field" in error
     assert "--drop-unknown-fields" not in error
+
+
+async def test_a_step_and_a_message_wait_if_a_union_has_become_one_of_its_classes(file, tmp_path):
+    old, narrowed = narrowed_union()
+    _, gift = old.model_fields["pay"].annotation.__args__
+    order = old(pay=gift(cents=5), gifts=[])
+    await leave_unfinished(file, tmp_path, order)
+    assert "was stored in a union" in await compensation_error(file, tmp_path, narrowed, old)
+    await leave_waiting(file, order)
+    assert "was stored in a union" in await delivery_error(file, narrowed)
