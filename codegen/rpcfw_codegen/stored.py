@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from types import ModuleType
+from typing import Any
 
 import msgspec
 
@@ -52,7 +53,8 @@ class StoredDescriber:
         for value in [*vars(owner).values()]:
             if type(value) is dict:
                 value = [*value.values()]
-            for each in value if type(value) in (list, tuple) else [value]:
+            candidates: Any = value if type(value) in (list, tuple) else [value]
+            for each in candidates:
                 if issubclass(type(each), if_loaded("rpcfw.transactions", "Topic")):
                     self._add(f"topic {each.name}", each.type)
 
@@ -126,8 +128,8 @@ class StoredDescriber:
         key = cls.__name__
         while key in self.types.classes:
             key += "'"
-        former = getattr(cls, "__former_fields__", ())
-        former = [former] if isinstance(former, str) else sorted(former)
+        declared = getattr(cls, "__former_fields__", ())
+        former: list[str] = [declared] if isinstance(declared, str) else sorted(declared)
         self.types.classes[key] = StoredClass(cls.__name__, former=former, is_tuple=issubclass(cls, tuple))
         self.modules.add(cls.__module__)
         return key, self.types.classes[key]
