@@ -114,7 +114,13 @@ def _changed_columns(table: Model, row: Any, mode: str) -> list[str]:
     def is_changed(name: str) -> bool:
         value = getattr(second, name)
         # If the column has the value that was sent back, only a serializer has changed it.
-        return not _is_same(value, getattr(first, name)) and not _is_same(value, returned.get(name))
+        if _is_same(value, getattr(first, name)) or _is_same(value, returned.get(name)):
+            return False
+        if isinstance(value, str | bytes):  # a mask can hide the change in the results
+            return True
+        # A round trip alone can change a nested value, such as its set fields or the type of a key.
+        result = serialize(second, mode=mode, include={name}, by_alias=False, warnings=False)
+        return not _is_same(result.get(name), returned.get(name))
 
     return [*filter(is_changed, names)]
 
