@@ -17,7 +17,7 @@ from rpcfw._core.hints.shape import if_loaded
 from rpcfw._core.interface import Change, Schema, ServiceSpec, spec_of
 from rpcfw._core.interface.versions.compatibility import changes_of
 from rpcfw._core.interface.versions.drift import Drift, Level
-from rpcfw._core.stored_types import ChangedType, Layout, check_numbers, fields_of, layouts_of, types_in
+from rpcfw._core.stored_types import Layout, fields_of, former_fields, layouts_of, moved_numbers, types_in
 from rpcfw._core.tree import Choice, Node, Record, node_of
 
 
@@ -128,8 +128,7 @@ class StoredDescriber:
         key = cls.__name__
         while key in self.types.classes:
             key += "'"
-        declared = getattr(cls, "__former_fields__", ())
-        former: list[str] = [declared] if isinstance(declared, str) else sorted(declared)
+        former = former_fields(cls)
         self.types.classes[key] = StoredClass(cls.__name__, former=former, is_tuple=issubclass(cls, tuple))
         self.modules.add(cls.__module__)
         return key, self.types.classes[key]
@@ -154,14 +153,9 @@ def _layouts(types: StoredTypes, place: str) -> list[Layout]:
 
 
 def _moved(stored: list[Layout], current: list[Layout]) -> Iterator[Drift]:
-    for layout in stored:
-        # `check_numbers` stops at the first class that has changed, so hide the numbers of the other changed ones.
-        shown = [each if each is layout or each in current else Layout(each.name, {}) for each in stored]
-        try:
-            check_numbers(shown, current)
-        except ChangedType as error:
-            text = f"{error}. Restore the numbers {layout.numbers}, and add members or fields at the end"
-            yield Drift(layout.name, "stored number changed", text, at_least="breaking")
+    for layout, message in moved_numbers(stored, current):
+        text = f"{message}. Restore the numbers {layout.numbers}, and add members or fields at the end"
+        yield Drift(layout.name, "stored number changed", text, at_least="breaking")
 
 
 def _dropped(old: StoredTypes, new: StoredTypes, place: str) -> Iterator[Drift]:

@@ -6,7 +6,7 @@ import dataclasses
 import re
 
 from rpcfw.transactions._participant import stored_method, stored_names
-from rpcfw.transactions._store import Store, created_at_ms, fetch, has_method_column
+from rpcfw.transactions._store import Store, created_at_ms, fetch, has_column
 
 _HELD = """SELECT id, transaction_id, busy_until > 0, arguments, {method} FROM rpcfw_steps
     WHERE delete_at IS NULL AND state IN ('running', 'done', 'undoing') ORDER BY id LIMIT 1000"""
@@ -38,7 +38,7 @@ class HeldStep:
 async def held_steps(store: Store) -> list[HeldStep]:
     """Return the oldest 1,000 held steps in a participant's database."""
     found = []
-    query = _HELD.format(method="method" if await has_method_column(store) else "NULL")
+    query = _HELD.format(method="method" if await has_column(store, "rpcfw_steps", "method") else "NULL")
     # The column `id` identifies the step, so it becomes `branch`. `HeldStep.id` comes from `transaction_id`.
     for branch, stored_id, is_claimed, arguments, column in await fetch(store, query):
         id = _CLAIM_SUFFIX.sub("", stored_id) if is_claimed else stored_id

@@ -76,8 +76,19 @@ def narrowed_union():
     return [pydantic.create_model("Order", pay=pay, gifts=list[gift]) for pay in (card | gift, card)]
 
 
+def narrowed_field():
+    """Return a value, and a version of its class in which one field has a smaller class. Both classes remain in use."""
+    full = dataclasses.make_dataclass("Company", [("street", str), ("vat", int)])
+    small = dataclasses.make_dataclass("Address", [("street", str)])
+    old, new = (
+        dataclasses.make_dataclass("Customer", [("seat", full), ("home", small), ("billing", billing)])
+        for billing in (full, small)
+    )
+    return old(full("Quay", 1), small("Hill"), full("Quay", 2)), new
+
+
 def compare(old, new):
-    check_numbers(layouts_of(old), layouts_of(new))
+    check_numbers(layouts_of(old), layouts_of(new), "Restore the numbers")
 
 
 @pytest.mark.parametrize("make", [roles, named_tuple])
@@ -481,3 +492,12 @@ def test_an_extra_or_computed_field_may_have_the_name_of_another_class_s_field(m
     stored = {"id": 1, "meta": {"source": "web", "id": 2}}
     assert dropped(order, stored, layouts_of(order)) == []
     assert dropped(order, stored, layouts_from(field_lists(order))) == []
+
+
+def test_layouts_differ_if_the_same_classes_are_used_in_other_places():
+    card, gift = (dataclasses.make_dataclass(name, [(name.lower(), int)]) for name in ("Card", "Gift"))
+    assert layouts_of(card, gift, card) == layouts_of(card, gift, card) != layouts_of(card, gift, gift)
+    first, swapped = (
+        dataclasses.make_dataclass("Order", [(one, card), (other, gift)]) for one, other in ("ab", "ba")
+    )
+    assert layouts_of(first) != layouts_of(swapped)

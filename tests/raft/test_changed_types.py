@@ -20,7 +20,7 @@ from rpcfw.raft.services.arguments import completed
 from rpcfw.raft.services.checkpoints import Checkpoints
 from rpcfw.raft.services.state_machine import ServiceMachine
 from rpcfw.raft.snapshots import Snapshots
-from tests.core.test_stored_types import named_tuple, narrowed_union
+from tests.core.test_stored_types import named_tuple, narrowed_field, narrowed_union
 from tests.raft.test_replicated_deploys import simulated, version
 from tests.raft.test_replicated_state import machine_of
 from tests.raft.test_safe_changes import lead
@@ -484,3 +484,35 @@ def test_a_command_is_not_applied_if_a_union_has_become_one_of_its_classes():
     assert old.instance.accounts[0].pay.cents == 5
     with pytest.raises(raft.UnknownCommand, match="Card was stored in a union"):
         narrowed.apply(entry)
+
+
+def test_a_command_is_not_applied_if_a_field_has_a_smaller_class():
+    customer, narrowed = narrowed_field()
+    entry = logged(ServiceMachine(bank(type(customer))), customer)
+    with pytest.raises(raft.UnknownCommand, match="Address has no field 'vat'"):
+        ServiceMachine(bank(narrowed)).apply(entry)
+
+
+def test_a_place_in_a_tuple_that_changes_to_a_smaller_class_is_checked():
+    customer, _ = narrowed_field()
+    full, small = type(customer.seat), type(customer.home)
+    state = snapshot(list[tuple[full, small, full]], [(customer.seat, customer.home, customer.billing)])
+    with pytest.raises(ValueError, match="Address has no field 'vat'"):
+        machine_of(accounts=list[tuple[full, small, small]]).load(state)
+
+
+def with_limit(default):
+    return dataclasses.make_dataclass("Account", [("cents", int), ("limit", int, default)])
+
+
+async def test_an_old_object_keeps_the_default_that_it_got_when_a_field_was_added(tmp_path):
+    url, old = free_url(), account("cents")
+    await deploy(tmp_path, url, old, "open", old(500))
+    for new in with_limit(5), with_limit(7):
+        assert await deploy(tmp_path, url, new) == [new(500, 5)]
+
+
+def test_a_command_of_an_old_client_is_logged_with_the_leaders_default():
+    follower = ServiceMachine(bank(with_limit(7)))
+    follower.apply(logged(ServiceMachine(bank(with_limit(5))), {"cents": 500}))
+    assert follower.instance.accounts[0].limit == 5

@@ -22,7 +22,7 @@ from rpcfw.transactions._log import request
 from rpcfw.transactions._outbox import change_messages
 from rpcfw.transactions._store import new_id
 from rpcfw.transactions.coordinator.machine import Resume
-from tests.core.test_stored_types import narrowed_union
+from tests.core.test_stored_types import narrowed_field, narrowed_union
 from tests.transactions.shop import SESSION, App, eventually
 from tests.transactions.test_command import command
 from tests.transactions.test_relay import application, error_of, send, sender
@@ -521,3 +521,11 @@ async def test_a_step_and_a_message_wait_if_a_union_has_become_one_of_its_classe
     assert "was stored in a union" in await compensation_error(file, tmp_path, narrowed, old)
     await leave_waiting(file, order)
     assert "was stored in a union" in await delivery_error(file, narrowed)
+
+
+async def test_a_step_and_a_message_wait_if_a_field_has_a_smaller_class(file, tmp_path):
+    customer, narrowed = narrowed_field()
+    await leave_unfinished(file, tmp_path, customer)
+    assert "Address has no field 'vat'" in await compensation_error(file, tmp_path, narrowed, type(customer))
+    await leave_waiting(file, customer)
+    assert "Address has no field 'vat'" in await delivery_error(file, narrowed)
