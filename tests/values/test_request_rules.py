@@ -342,6 +342,11 @@ class Member(Table, table=True):
     masked_password: Annotated[
         str, pydantic.AfterValidator(lambda text: f"#{text}"), pydantic.PlainSerializer(lambda _: "***")
     ] = ""
+    old_password: Annotated[
+        list[str],
+        pydantic.AfterValidator(lambda texts: [f"#{text}" for text in texts]),
+        pydantic.PlainSerializer(lambda texts: ["***" for _ in texts]),
+    ] = sqlmodel.Field([], sa_type=sqlmodel.JSON)
 
     @pydantic.field_serializer("roles")
     def join(self, roles: list[str]) -> str:
@@ -364,6 +369,7 @@ class Member(Table, table=True):
         ({"card": "41111111", "score": 1.234}, True),
         ({"avatar": "a.png", "file": "a.pdf"}, True),
         ({"masked_password": "a"}, False),
+        ({"old_password": ["a"]}, False),
     ],
 )
 async def test_a_row_is_checked_in_the_form_that_its_caller_would_receive(row, is_accepted):

@@ -116,13 +116,22 @@ def _changed_columns(table: Model, row: Any, mode: str) -> list[str]:
         # If the column has the value that was sent back, only a serializer has changed it.
         if _is_same(value, getattr(first, name)) or _is_same(value, returned.get(name)):
             return False
-        if isinstance(value, str | bytes):  # a mask can hide the change in the results
+        if _is_text(value):  # a mask can hide the change in the results
             return True
         # A round trip alone can change a nested value, such as its set fields or the type of a key.
         result = serialize(second, mode=mode, include={name}, by_alias=False, warnings=False)
         return not _is_same(result.get(name), returned.get(name))
 
     return [*filter(is_changed, names)]
+
+
+def _is_text(value: object) -> bool:
+    """Return whether a value is text, or a list or dict that only contains text."""
+    if isinstance(value, dict):
+        return all(map(_is_text, [*value, *value.values()]))
+    if isinstance(value, list):
+        return all(map(_is_text, value))
+    return isinstance(value, str | bytes)
 
 
 def _given_columns(row: Any) -> dict[str, object]:
