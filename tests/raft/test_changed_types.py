@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import enum
 import uuid
+from typing import Annotated
 from unittest import mock
 
 import msgspec
@@ -516,3 +517,13 @@ def test_a_command_of_an_old_client_is_logged_with_the_leaders_default():
     follower = ServiceMachine(bank(with_limit(7)))
     follower.apply(logged(ServiceMachine(bank(with_limit(5))), {"cents": 500}))
     assert follower.instance.accounts[0].limit == 5
+
+
+@pytest.mark.parametrize("note", [(str, None), (Annotated[str, msgspec.Meta(min_length=1)], "")])
+def test_a_default_that_violates_its_annotation_is_not_stored(note):
+    old = account("cents")
+    new = dataclasses.make_dataclass("Account", [("cents", int), ("note", *note)])
+    machine = machine_of(accounts=list[new])
+    machine.load(snapshot(list[old], [old(500)]))
+    machine.load(machine.save())
+    assert machine.instance.accounts == [new(500)]

@@ -30,14 +30,18 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
+import msgspec
+
 from rpcfw._core.codec.common.errors import PlacedError
 from rpcfw._core.codec.common.functions import Convert, on_first_use
 from rpcfw._core.codec.common.packing import encode_revealing, encode_value, packer_of
 from rpcfw._core.codec.receive.models import BUILT_IN
 from rpcfw._core.codec.receive.targets import decoder_of
 from rpcfw._core.codec.send.conform import instance_maker
+from rpcfw._core.codec.send.exact import has_class_defaults
 from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import is_revealing
+from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.tree import Model, Node, Reach, Record, TypedField, node_of, per_node
 from rpcfw._core.tree.classes import changes_writers, decorators_of, has_validators, reads_input
 from rpcfw._core.tree.model_fields import is_conditional, is_plain_field, serializer_mode, written_fields
@@ -102,6 +106,23 @@ def serialized_fields(model: Model) -> frozenset[str]:
         if _has_serializer(model, field)
         or (has_input_validator(model, field) and field.node.holds(is_serialized_model))
     )
+
+
+def may_lack_defaults(node: Record) -> bool:
+    """Return whether msgspec could omit a default of a dataclass that a stored copy must have.
+
+    A decoded instance lacks the defaults of omitted fields in its `__dict__`, so msgspec would omit them again. A later
+    change of the default would then change the stored object.
+    """
+    if not has_class_defaults(node):
+        return False
+    try:
+        for field in node.fields:
+            if field.default is not REQUIRED and field.factory is None:
+                msgspec.convert(field.default, field.type)
+    except ValueError, TypeError:  # a copy with a default such as `note: str = None` could not be decoded
+        return False
+    return True
 
 
 def _skippable_fields(model: Model) -> frozenset[str]:
