@@ -55,6 +55,10 @@ def bank(Account):
             for each in self.accounts:
                 each.balance = each.cents
 
+        async def assign_limits(self) -> None:
+            for each in self.accounts:
+                each.limit = each.limit
+
         @raft.reads
         async def read(self) -> list[Account]:
             return self.accounts
@@ -506,11 +510,21 @@ def with_limit(default):
     return dataclasses.make_dataclass("Account", [("cents", int), ("limit", int, default)])
 
 
-async def test_an_old_object_keeps_the_default_that_it_got_when_a_field_was_added(tmp_path):
-    url, old = free_url(), account("cents")
+async def test_a_default_cannot_change_until_the_older_objects_have_a_value(tmp_path):
+    url, old, five, seven = free_url(), account("cents"), with_limit(5), with_limit(7)
     await deploy(tmp_path, url, old, "open", old(500))
-    for new in with_limit(5), with_limit(7):
-        assert await deploy(tmp_path, url, new) == [new(500, 5)]
+    assert await deploy(tmp_path, url, five) == [five(500, 5)]
+    with pytest.raises(ValueError, match=r"the default of Account\.limit has changed"):
+        await deploy(tmp_path, url, seven)
+    await deploy(tmp_path, url, five, "assign_limits")
+    assert await deploy(tmp_path, url, seven) == [seven(500, 5)]
+
+
+def test_a_default_can_change_after_a_caller_has_omitted_its_field():
+    five, seven = (ServiceMachine(bank(with_limit(each))) for each in (5, 7))
+    logged(five, {"cents": 500})
+    seven.load(five.save())
+    assert seven.instance.accounts[0].limit == 5
 
 
 def test_a_command_of_an_old_client_is_logged_with_the_leaders_default():
@@ -519,11 +533,10 @@ def test_a_command_of_an_old_client_is_logged_with_the_leaders_default():
     assert follower.instance.accounts[0].limit == 5
 
 
-@pytest.mark.parametrize("note", [(str, None), (Annotated[str, msgspec.Meta(min_length=1)], "")])
-def test_a_default_that_violates_its_annotation_is_not_stored(note):
-    old = account("cents")
-    new = dataclasses.make_dataclass("Account", [("cents", int), ("note", *note)])
-    machine = machine_of(accounts=list[new])
-    machine.load(snapshot(list[old], [old(500)]))
-    machine.load(machine.save())
+def test_a_default_that_violates_its_annotation_is_not_logged():
+    note = Annotated[str, msgspec.Meta(min_length=1)]
+    machine = ServiceMachine(
+        bank(new := dataclasses.make_dataclass("Account", [("cents", int), ("note", note, "")]))
+    )
+    logged(machine, {"cents": 500})
     assert machine.instance.accounts == [new(500)]

@@ -109,7 +109,7 @@ def serialized_fields(model: Model) -> frozenset[str]:
 
 
 def may_lack_defaults(node: Record) -> bool:
-    """Return whether msgspec could omit a default of a dataclass that a stored copy must have.
+    """Return whether msgspec could omit a default of a dataclass that stored arguments must have.
 
     A decoded instance lacks the defaults of omitted fields in its `__dict__`, so msgspec would omit them again. A later
     change of the default would then change the stored object.
