@@ -244,7 +244,6 @@ class Wallet:
         (Refund, "Refund.positive"),
         (PaymentStruct, "PaymentStruct.positive"),
         (PaymentDict, "PaymentDict.positive"),
-        (Closed, "extra='forbid'"),
         (Card, "Card.mask"),
         (Wallet, "Card.mask"),
     ],
@@ -252,6 +251,12 @@ class Wallet:
 def test_a_declaration_that_pydantic_would_not_see_is_rejected(declared, named, service_with):
     with pytest.raises(rpcfw.InterfaceError, match=named):
         rpcfw.serve(service_with(declared))
+
+
+def test_forbidding_extra_keys_is_only_rejected_in_an_argument():
+    rpcfw.serve(returning(Closed))
+    with pytest.raises(rpcfw.InterfaceError, match="extra='forbid'"):
+        rpcfw.serve(taking(Closed))
 
 
 def test_a_class_inside_a_model_is_still_rejected_outside_of_it():

@@ -9,7 +9,10 @@ import functools
 import ipaddress
 import pathlib
 from collections.abc import Callable, Mapping
-from typing import Any, Literal, cast
+from typing import Any, Literal, Never, NoReturn, cast
+
+from rpcfw._core.hints import class_of, is_typed_dict
+from rpcfw._core.hints.shape import if_loaded
 
 _SENT_AS_TEXT = frozenset({"AnyUrl", "MongoDsn", "NatsDsn", "PostgresDsn", "NameEmail"})
 _DECORATOR_GROUPS = (
@@ -55,6 +58,18 @@ def mask_of(secret: object) -> str:
 def is_sent_as_text(cls: type) -> bool:
     """Return whether `str` converts the instances of a class for the wire, as for URLs, paths and IP addresses."""
     return not _SENT_AS_TEXT.isdisjoint(pydantic_names(cls)) or issubclass(cls, ADDRESSES_AND_PATHS)
+
+
+def declares_extra_items(typed_dict: type) -> bool:
+    """Return whether a TypedDict allows further keys with `extra_items`, which it may have inherited."""
+    not_given = (if_loaded("typing", "NoExtraItems"), if_loaded("typing_extensions", "NoExtraItems"))
+    declared = getattr(typed_dict, "__extra_items__", not_given[0])
+    if declared not in not_given:
+        return declared not in (Never, NoReturn)
+    if getattr(typed_dict, "__closed__", False):
+        return False
+    bases = map(class_of, vars(typed_dict).get("__orig_bases__", ()))
+    return any(declares_extra_items(base) for base in bases if is_typed_dict(base))
 
 
 def decorators_of(cls: type) -> Any:

@@ -14,7 +14,7 @@ from rpcfw._core.hints.shape import if_loaded
 from rpcfw._core.tree.classes import config_of, decorated_methods, decorators_of
 from rpcfw._core.tree.model_fields import fields_of_serializer_methods
 from rpcfw._core.tree.nodes import Model, Node, PydanticClass, Reach, Record, TypedField
-from rpcfw._core.tree.traits import is_table, serializers_of, wire_types
+from rpcfw._core.tree.traits import has_extra_items, is_table, serializers_of, wire_types
 from rpcfw._core.tree.unions import is_untagged
 
 _META_CONSTRAINTS = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
@@ -94,13 +94,25 @@ def _hidden_fields(node: Record) -> set[str]:
     return hidden | fields_of_serializer_methods(node)
 
 
-def check_methods(declared: Node) -> None:
+def lost_extra_items(declared: Node, reach: Reach = Reach.EVERYWHERE) -> str:
+    """Return the error message for a TypedDict with `extra_items` within some reach of a type, or an empty string."""
+    for root in (declared, *wire_types(declared)):
+        if root.holds(has_extra_items, reach):
+            name = next(filter(has_extra_items, root.walk(reach))).cls.__name__
+            return (
+                f"the extra_items of {name} would be lost; "
+                'use dict[str, ...], or a pydantic model with extra="allow"'
+            )
+    return ""
+
+
+def check_methods(declared: Node, *, is_reply: bool) -> None:
     """Raise TypeError if a type has a class whose pydantic validators, serializers or settings would not apply."""
     for root in (declared, *wire_types(declared)):
         if not root.holds(_relies_on_pydantic):
             continue
         for node in filter(_relies_on_pydantic, _not_validated_by_pydantic(root)):
-            _reject(node, _validation_of(node) + _serializers_of(node))
+            _reject(node, _validation_of(node, is_reply=is_reply) + _serializers_of(node))
         for node in filter(_relies_on_pydantic, _only_validated_by_pydantic(root)):
             _reject(node, _serializers_of(node))
 
@@ -184,13 +196,15 @@ def _is_known_to_pydantic(node: Node) -> bool:
     return isinstance(node, Record) and node.class_kind in ("dataclass", "typed dict")
 
 
-def _validation_of(node: Node) -> list[str]:
+def _validation_of(node: Node, *, is_reply: bool = False) -> list[str]:
     """Return the validator methods of a class, and its settings that reject or change values."""
     if isinstance(node, PydanticClass):  # its constructor applies them
         return []
     found = [f"{node.cls.__name__}.{name}" for name in decorated_methods(node.cls, "Validator")]
     for name, value in config_of(node.cls).items():
-        if (name in _TEXT_SETTINGS and value) or (name, value) == ("extra", "forbid"):
+        # A reply never has unknown keys, because the sender drops them.
+        rejects_keys = (name, value) == ("extra", "forbid") and not is_reply
+        if rejects_keys or (name in _TEXT_SETTINGS and value):
             found.append(f"the setting {name}={value!r} of {node.cls.__name__}")
     return found
 

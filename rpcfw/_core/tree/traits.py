@@ -17,6 +17,7 @@ from typing import Any
 from rpcfw._core.custom_types import ArrayType, MessageType
 from rpcfw._core.custom_types.described import TEXT_LIKE
 from rpcfw._core.tree.classes import (
+    declares_extra_items,
     decorated_methods,
     has_validators,
     has_writers,
@@ -228,6 +229,11 @@ def is_iterable(node: Node) -> bool:
 def has_excluded_fields(node: Node) -> bool:
     """Return whether a type is a class in which a field has ``exclude=True``."""
     return isinstance(node, Record) and any(field.is_excluded for field in node.fields)
+
+
+def has_extra_items(node: Node) -> bool:
+    """Return whether a type is a TypedDict with `extra_items`."""
+    return isinstance(node, Record) and node.class_kind == "typed dict" and declares_extra_items(node.cls)
 
 
 def holds_messages(node: Node) -> bool:
