@@ -60,6 +60,7 @@ def is_sent_as_text(cls: type) -> bool:
     return not _SENT_AS_TEXT.isdisjoint(pydantic_names(cls)) or issubclass(cls, ADDRESSES_AND_PATHS)
 
 
+@per_class
 def declares_extra_items(typed_dict: type) -> bool:
     """Return whether a TypedDict allows further keys with `extra_items`, which it may have inherited."""
     not_given = (if_loaded("typing", "NoExtraItems"), if_loaded("typing_extensions", "NoExtraItems"))
