@@ -42,7 +42,6 @@ from rpcfw._core.interface.implementation.combined import implemented_class_spec
 from rpcfw._core.interface.markers import Guard, Marker, guards_in, is_service
 from rpcfw._core.interface.schema_file import document_of
 from rpcfw._core.interface.spec import ContractMarker
-from rpcfw._core.interface.versions.inspection import allows_stale_stubs
 from rpcfw._core.text.module_files import locate
 from rpcfw._core.tree import Choice, Record, node_of
 from rpcfw.errors import InterfaceError
@@ -356,7 +355,6 @@ def main() -> None:
     """Print the schemas of the target in `sys.argv`, or an error, as JSON. Imported modules print to stderr."""
     output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # also for C libraries and child processes
-    allows_stale_stubs.set(True)
     try:
         contents, sources = document_in(sys.argv[1], Path.cwd())
         document = json.dumps({**contents, "sources": sources})
