@@ -11,13 +11,13 @@ from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface import CallKind, MethodSpec, Parameter
 from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._core.interface.guards import unguarded
+from rpcfw._core.interface.implementation.combined import allows_missing
 from rpcfw._core.interface.implementation.lineage import is_concrete_method, lineage_of, member_of
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.spec import Inherited
 from rpcfw._core.method_codec import codec_of
 from rpcfw._server.dependencies import dependency_handler
 from rpcfw._server.executors import Executors
-from rpcfw._server.skeleton import allows_missing
 from rpcfw.errors import InterfaceError
 from rpcfw.transactions._context import session
 from rpcfw.transactions._markers import FOLLOW_UPS, FOLLOWS, Step, check_async, received_by
