@@ -5,7 +5,7 @@
 | safe     | Calls between the versions succeed, and every value keeps its meaning          |
 | warning  | Values may be rejected or lost, but none arrives as another value              |
 | warning  | Natively, some call succeeds, and the new version accepts every old value      |
-| any      | A stale stub works with the new version, or fails at import naming `rpcfw gen` |
+| any      | A stale stub's call works if it fits the new version, or names `rpcfw gen`     |
 
 A call that sets a parameter which its server lacks must fail, and is repeated without that argument. Unless the
 parameter is new, that requires a warning.
@@ -144,8 +144,14 @@ class Scenario:
         results = theirs.result.values()
         recorder = self.recorders[callee]
         accepted = None
+        has_misfits = False
         for index in range(max(len(rows), len(results))):
             arguments = caller.evaluate(f"dict({cycled(rows, index)})")
+            if is_stale and not fits(released, arguments, ours):
+                with pytest.raises(rpcfw.InterfaceError, match="rpcfw gen"):
+                    await invoke(stub, offered, arguments, by_position=index % 2)
+                has_misfits = True
+                continue
             recorder.calls = []
             recorder.result = callee.evaluate(cycled(results, index))
             try:
@@ -166,7 +172,7 @@ class Scenario:
         if accepted is None:
             # If the edit allows further values, each of the sampled calls may contain one.
             has_new_values = simple_values(counterpart(released, self.new)) - simple_values(released)
-            assert has_new_values or "gRPC" in route, f"every call of {ours.name} failed"
+            assert has_new_values or has_misfits or "gRPC" in route, f"every call of {ours.name} failed"
         elif theirs.error:
             is_shared = ours.error and ours.error.name == theirs.error.name
             for source in theirs.error.values():
@@ -232,6 +238,13 @@ def stale_parameters(released, current):
             parameter.default_index = None
         parameters.append(parameter)
     return parameters
+
+
+def fits(released, arguments, current):
+    """Return whether the current method accepts the names in a stale stub's call, and has its kind of result."""
+    names = {slot.name for slot in current.slots}
+    required = {slot.name for slot in current.slots if not slot.default}
+    return released.streams == current.streams and required <= arguments.keys() <= names
 
 
 async def invoke(stub, method, arguments, by_position):
