@@ -177,6 +177,24 @@ def test_reference_can_be_passed_on_through_another_client(book):
         assert third.echo(page) is page
 
 
+@rpcfw.service
+class Library:
+    """Passes the proxies of its server's event loop on through a blocking client."""
+
+    def __init__(self, book):
+        self.book = book
+
+    def quote(self, page: Ref[Page]) -> tuple[str, list[int]]:
+        return self.book.quote(page)
+
+
+def test_sync_method_can_pass_a_reference_on_through_a_blocking_client(book):
+    released = queue.SimpleQueue()
+    with rpcfw.blocking.serve(Library(book)) as server, rpcfw.blocking.connect(server.endpoint) as client:
+        assert client.stub(Library).quote(Sheet("a", released)) == ("a", [0, 2, 4])
+        assert released.get(timeout=TIMEOUT_S) == "a"
+
+
 def test_reference_is_lost_when_the_client_closes(endpoint):
     with rpcfw.blocking.connect(endpoint) as client:
         page = client.stub(Book).open("a")
