@@ -85,6 +85,9 @@ class RpcError(CopiedError):
     _is_from_request_stream = False  # whether the stream argument of a call has raised this error
     # For a call that a connection has sent to a replicated service: the method's path, and the idempotency key.
     _replicated_call: tuple[str, str | bytes | None] = ("", None)
+    # The delay that a gRPC server requires before a retry, or infinity if it forbids one. It is not a detail, because
+    # it only concerns this call: a handler passes details on to its own caller.
+    _pushback_s: float | None = None
     _public_view: Any = None  # see `rpcfw._core.failures.public`
 
     def __init__(
