@@ -19,6 +19,7 @@ from rpcfw._core.text.logs import get_logger
 logger = get_logger("rpcfw")
 
 _CHECKS_PER_THRESHOLD = 4
+_OFFLOAD_ADVICE = "use @rpcfw.method(offload='thread') to run blocking code in a thread, or await more often"
 
 
 class Watchdog:
@@ -81,6 +82,7 @@ class Watchdog:
         if not logger.isEnabledFor(logging.WARNING):
             return
         stack = "".join(traceback.format_stack(frame)).rstrip() if frame is not None else ""
+        culprit, advice = self._diagnose(frame)
         path, line, function, _ = logger.findCaller()
         # `stack_info=True` would log the stack of this thread instead of the blocked one.
         record = logger.makeRecord(
@@ -88,19 +90,26 @@ class Watchdog:
             logging.WARNING,
             path,
             line,
-            "%s has blocked the event loop for more than %g s; "
-            "use @rpcfw.method(offload='thread') to run blocking code in a thread, or await more often",
-            (self._culprit(frame), self.threshold_s),
+            "%s has blocked the event loop for more than %g s; %s",
+            (culprit, self.threshold_s, advice),
             None,
             function,
             sinfo=f"Stack (most recent call last):\n{stack}",
         )
         logger.handle(record)
 
-    def _culprit(self, frame: FrameType | None) -> str:
+    def _diagnose(self, frame: FrameType | None) -> tuple[str, str]:
+        """Return the code that blocks the loop, given its innermost frame, and the advice for it."""
         while frame is not None:
+            if _package_of(frame) == "importlib" and _package_of(frame.f_back) == "rpcfw":
+                return "an import by rpcfw", "this only happens on first use"
             name = self._methods.get(frame.f_code)
             if name is not None:
-                return name
+                return name, _OFFLOAD_ADVICE
             frame = frame.f_back
-        return "code outside of any handler"
+        return "code outside of any handler", "run blocking code with asyncio.to_thread, or await more often"
+
+
+def _package_of(frame: FrameType | None) -> str:
+    """Return the top-level package of a frame's code."""
+    return "" if frame is None else str(frame.f_globals.get("__name__")).partition(".")[0]

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import importlib
 import logging
+import sys
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 import rpcfw
 from rpcfw._cli.serve.log import LineFormatter
+from rpcfw.registry import open_registry, opening
 
 THRESHOLD_S = 0.05
 
@@ -25,7 +29,7 @@ class WatchdogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         # On a busy machine the watchdog may also report the test's own code.
         if (
-            record.getMessage().startswith("tests.Sleeper/")
+            record.getMessage().startswith(("tests.Sleeper/", "an import by rpcfw"))
             and "has blocked the event loop" in record.getMessage()
         ):
             self.messages.append(LineFormatter().format(record))
@@ -48,6 +52,12 @@ class Sleeper:
 
     async def block(self) -> bool:
         return self.reported.event.wait(20)
+
+    async def load(self, *, by_rpcfw: bool) -> None:
+        if by_rpcfw:
+            await open_registry("slow://").close()
+        else:
+            importlib.import_module("slow_registry")
 
     def block_in_a_thread(self) -> bool:
         return self.reported.event.wait(THRESHOLD_S * 6)
@@ -73,3 +83,30 @@ async def test_a_handler_that_blocks_a_thread_of_its_own_is_not_reported(reporte
         blocked: bool = await client.stub(Sleeper).block_in_a_thread()  # type: ignore[misc]  # a plain def; the stub is async
     assert not blocked
     assert not reported.messages
+
+
+SLOW_REGISTRY = """
+import logging
+from rpcfw.registry import MemoryRegistry
+
+logging.getLogger("rpcfw").handlers[-1].event.wait(20)
+
+class Slow:
+    from_url = staticmethod(lambda url: MemoryRegistry())
+"""
+
+
+@pytest.mark.parametrize("by_rpcfw", [True, False])
+async def test_a_slow_import_is_only_blamed_on_a_handler_that_makes_it_itself(
+    reported: WatchdogHandler, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, by_rpcfw: bool
+) -> None:
+    (tmp_path / "slow_registry.py").write_text(SLOW_REGISTRY)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(opening, "BUILT_IN", {"slow": "slow_registry:Slow"})
+    async with serve(reported) as server, rpcfw.connect(server.endpoint) as client:
+        await client.stub(Sleeper).load(by_rpcfw=by_rpcfw)
+    del sys.modules["slow_registry"]
+    message = reported.messages[-1]
+    assert message.startswith("an import by rpcfw" if by_rpcfw else "tests.Sleeper/load")
+    assert ("offload=" in message) != by_rpcfw
+    assert "slow_registry.py" in message
