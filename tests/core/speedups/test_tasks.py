@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import io
+import subprocess
+import sys
 from asyncio.tasks import _enter_task, _leave_task  # type: ignore[attr-defined]  # what a nested loop needs
 from contextvars import ContextVar
+from types import CoroutineType
 from typing import Any
 
 import pytest
 
 import rpcfw
+from rpcfw._core.speedups import choice
 
 NUMBER: ContextVar[int] = ContextVar("number")
 
@@ -170,3 +175,46 @@ async def test_a_task_knows_the_context_of_its_handler() -> None:
     async with rpcfw.serve(Tasks()) as server, rpcfw.connect(server.endpoint) as client:
         stub = client.stub(Tasks)
         assert [await stub.contexts(number) for number in (1, 2)] == [[1, 1], [2, 2]]
+
+
+async def test_the_tasks_of_a_waiting_call_run_native_coroutines() -> None:
+    """`python -m asyncio ps` reads the memory of each task's coroutine, and fails if that has another type."""
+    tasks = Tasks()
+    async with rpcfw.serve(tasks) as server, rpcfw.connect(server.endpoint) as client:
+        stub = client.stub(Tasks)
+        for _ in range(50):  # the first calls of a stub take a slower path
+            await stub.quick()
+        call = asyncio.create_task(stub.wait())
+        while tasks.waiting is None:
+            await asyncio.sleep(0)
+        assert all(asyncio.Task.get_coro(task).__class__ is CoroutineType for task in asyncio.all_tasks())
+        graph = io.StringIO()
+        asyncio.print_call_graph(tasks.waiting, file=graph)
+        assert "Tasks.wait" in graph.getvalue()
+        assert choice.compiled is None or "coro=<Tasks.wait()" in repr(tasks.waiting)
+        call.cancel()
+
+
+ABANDONED_LOOP = """
+import asyncio, rpcfw
+
+@rpcfw.service
+class Stuck:
+    async def wait(self) -> None:
+        has_started.set()
+        await asyncio.Event().wait()
+
+async def main():
+    server = await rpcfw.serve(Stuck()).start()
+    asyncio.create_task(rpcfw.connect(server.endpoint).stub(Stuck).wait())
+    await has_started.wait()
+
+has_started, loop = asyncio.Event(), asyncio.new_event_loop()
+loop.run_until_complete(main())
+loop.close()
+"""
+
+
+def test_a_handler_of_an_abandoned_loop_is_collected_without_an_attempt_to_reply() -> None:
+    done = subprocess.run([sys.executable, "-c", ABANDONED_LOOP], capture_output=True, text=True, check=True)
+    assert "_carry" not in done.stderr
