@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterable
 from typing import Any
 
-from rpcfw._core.call import serving
+from rpcfw._core.call import hooks_of, serving
 from rpcfw._protocols.calls.reply_stream import ReplyStream
 
 
@@ -60,9 +60,6 @@ def mark_started() -> None:
         )
     if not call.method.kind.streams_out:
         raise TypeError(f"mark_started() requires a method that returns a stream, not {call.method.path}")
-    # A middleware may have replaced the `ServerContext`.
-    # Through a wrapper, `locate` still returns the original context and its dispatcher.
-    locate = getattr(call.server_context, "locate", None)
-    context, dispatcher = (None, None) if locate is None else locate()
+    context, dispatcher = hooks_of(call.server_context).locate()
     if context is not None and dispatcher is not None:
         dispatcher.run_on_loop(lambda: None if context.ended else context.announce_stream())

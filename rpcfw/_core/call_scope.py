@@ -85,16 +85,14 @@ class CallScope:
         exits = self.exits
         if not exits:
             return
-        context: Any = self.call.server_context
-        # Only an HTTP call with a form has this method. It waits for the rest of the form, which may still be invalid.
-        if hasattr(context, "before_commit"):
+        context = context_of(self.call)  # None if a middleware has replaced the `ServerContext`
+        if context is not None and (rest := context._rest_of_request()) is not None:
             try:
-                await context.before_commit()
+                await rest
             except BaseException as problem:
                 await self.abort(problem)
                 raise
-        can_shield = hasattr(context, "shielded")  # a middleware may have replaced the `ServerContext`
-        if can_shield:
+        if context is not None:
             # While `shielded` is positive, only a forced cancellation, as at the end of the grace period, interrupts
             # the call. It is a count, because two scopes can exit at once. For example, `IdempotencyCache` runs the
             # handler in its own task, whose dependencies may commit while an outer `around` handles a cancellation.
@@ -113,7 +111,7 @@ class CallScope:
             await self._unwind(problem)
             raise
         finally:
-            if can_shield:
+            if context is not None:
                 context.shielded -= 1
 
     async def abort(self, error: BaseException) -> None:
@@ -122,14 +120,13 @@ class CallScope:
             return
         # The error is sent after the exit code has run, which could change the objects in its fields.
         detach_error(error)
-        context: Any = self.call.server_context
-        can_shield = hasattr(context, "shielded")
-        if can_shield:
+        context = context_of(self.call)
+        if context is not None:
             context.shielded += 1
         try:
             await self._unwind(error)
         finally:
-            if can_shield:
+            if context is not None:
                 context.shielded -= 1
 
     async def _unwind(self, error: BaseException) -> None:

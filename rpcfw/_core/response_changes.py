@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextvars import ContextVar
 from typing import Any, Literal
 
+from rpcfw._core.call import hooks_of
 from rpcfw._core.checks.capabilities import provides
 from rpcfw._core.metadata import (
     MetadataPairs,
@@ -71,7 +72,7 @@ def change_response(
     if isinstance(context, ResponseContext) or provides(context, ResponseContext):
         context._set_response(status, headers)
         return
-    earlier = getattr(context, "reply_metadata", None) or {}
+    earlier = hooks_of(context)._earlier_reply_metadata()
     # This protocol has no status or headers, so the headers become reply metadata.
     joined: dict[str, str] = {}
     same_names = [(name, earlier[name]) for name in dict(headers) if name in earlier]
@@ -90,7 +91,7 @@ def add_metadata_pairs(context: Any, part: Part, pairs: MetadataPairs) -> None:
         (context.send_headers if part == "headers" else context.add_trailers)(pairs)
         return
     added = as_mapping(pairs)
-    earlier = getattr(context, "reply_metadata", None) or {}
+    earlier = hooks_of(context)._earlier_reply_metadata()
     for name in added.keys() & earlier.keys():
         added[name] = repeated([*parts_of(earlier[name]), *parts_of(added[name])], added[name])
     # Over HTTP, `set_reply_metadata` replaces earlier headers of the same names. Save the context's two header lists by

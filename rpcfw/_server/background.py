@@ -12,6 +12,7 @@ from typing import Any
 
 from rpcfw._core.call import background_metadata, detached, incoming_metadata, serving
 from rpcfw._core.interface import is_async
+from rpcfw._core.results import context_of
 from rpcfw._core.runtime.exits import ends_process
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
@@ -210,11 +211,9 @@ async def is_handler_task(dispatcher: Dispatcher) -> bool:
 
 def _locate() -> tuple[ServerContext | None, Dispatcher | None]:
     """Return the context of the current call and the dispatcher that runs this code, as far as they exist."""
-    call = serving()
-    # `ServerContext.locate` returns the real context and its dispatcher, even if a middleware has wrapped the context.
+    context: ServerContext | None = context_of(serving())
     # Background work has no current call, so `after_reply` sets `_background_dispatcher` for it.
-    locate = None if call is None else getattr(call.server_context, "locate", None)
-    return (None, _background_dispatcher.get()) if locate is None else locate()
+    return (None, _background_dispatcher.get()) if context is None else context.locate()
 
 
 def _current_server(caller: str) -> tuple[ServerContext | None, Dispatcher, Background]:

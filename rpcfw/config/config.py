@@ -17,7 +17,7 @@ from typing import Any, Self
 
 from pydantic import BaseModel
 
-from rpcfw._core.call import CallContext, outside_call, serving
+from rpcfw._core.call import CallContext, hooks_of, outside_call, serving
 from rpcfw._core.checks.arguments import shown
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.processes.worker_state import IN_POOL_CALL
@@ -109,8 +109,7 @@ class Config[T: BaseModel]:
         context: Any = call and call.server_context
         if context is None or context.ended:
             return self.latest
-        if hasattr(context, "locate"):
-            context = context.locate()[0]  # the real context, in case a middleware has wrapped it
+        context = hooks_of(context).locate()[0] or context  # a middleware may have wrapped it
         # A context variable would not work: the call's tasks and threads must share the version, whichever of them
         # reads it first.
         pinned = self._pinned.get(id(context))

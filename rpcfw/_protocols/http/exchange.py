@@ -77,6 +77,7 @@ class Exchange(abc.ABC):
         path: The percent-encoded path, relative to `root_path`.
         query: The percent-encoded query string.
         headers: The request headers by lowercase name. Repeated headers are joined with commas.
+        raw_headers: The request headers as they were received, including repeated ones. Only HTTP/2 keeps them.
         memo: A cache that consecutive requests on a connection share if they have the same headers. An entry must not
             depend on the method, the URL, Content-Length or grpc-timeout. If you change `headers`, replace the cache.
         listener: Set this to receive the request body. Otherwise the body is discarded.
@@ -93,6 +94,7 @@ class Exchange(abc.ABC):
     """
 
     # Class-level defaults make an exchange cheaper to create.
+    raw_headers: Sequence[tuple[bytes, bytes]] = ()
     listener: RequestListener | None = None
     extra_headers: Headers = ()
     started = False

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable
 from typing import Any, Final
 
 import msgspec
@@ -272,8 +273,13 @@ class FormCall(HttpCall, eq=False):
             await self.upload.aclose()
             await self.received.wait()
 
-    # A dependency's exit code, such as a database commit, also waits until the whole form is known to be valid.
-    before_commit = _until_received
+    def _rest_of_request(self) -> Awaitable[None]:
+        return self._until_received()
+
+    def _describe_body(self) -> tuple[str, int | None, str]:
+        if self.file is None:
+            return HttpCall._describe_body(self)
+        return self.file.content_type, None, self.file.filename
 
     def finish(self) -> None:
         """Release the form."""

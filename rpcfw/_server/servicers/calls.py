@@ -16,11 +16,11 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from rpcfw._core.call import hooks_of
 from rpcfw._core.call_scope import call_thread, passed_guards
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import CallKind, MethodSpec, is_async
 from rpcfw._core.items import aclosing
-from rpcfw._core.results import context_of
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._imports import import_module
@@ -181,9 +181,8 @@ class ServicerMethod:
         handler = self._handler
         is_remote = context._call.method.path == self._spec.path  # False if another method calls this one
         has_idempotency_key = self._spec.kind is CallKind.UNARY and PACKED_KEY in context._call.metadata_bytes
-        # The idempotency cache and MCP must know whether an interceptor rejects the call (see `_report_entry`). Only
-        # the context of an MCP call has `in_guards`.
-        if is_remote and (has_idempotency_key or hasattr(context_of(context._call), "in_guards")):
+        # The idempotency cache and MCP must know whether an interceptor rejects the call (see `_report_entry`).
+        if is_remote and (has_idempotency_key or hooks_of(context._call.server_context)._tracks_guards):
             kind = _kind(handler.request_streaming, handler.response_streaming)
             handler = handler._replace(**{kind: _with_entry_tracking(getattr(handler, kind), context)})
             context._tracks_entry = True
@@ -249,10 +248,8 @@ def _report_entry(context: ServicerContext) -> None:
     """Record whether the interceptors have rejected a call, in the same way as for guards."""
     if not context._has_entered:
         passed_guards.set(False)  # the idempotency cache must not store an interceptor's rejection
-    server_context = context_of(context._call)
     # MCP asks its client to sign in only if the method has not started.
-    if hasattr(server_context, "in_guards"):
-        server_context.in_guards = not context._has_entered
+    hooks_of(context._call.server_context)._note_guards(is_running=not context._has_entered)
 
 
 def _with_entry_tracking(written: Any, context: ServicerContext) -> Any:

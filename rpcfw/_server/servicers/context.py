@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Self
 
 from google.rpc import status_pb2
 
-from rpcfw._core.call import current_call, serving
+from rpcfw._core.call import current_call, hooks_of, serving
 from rpcfw._core.items import aclosing
 from rpcfw._core.metadata import grouped, parts_of
 from rpcfw._core.response_changes import Part, record_change
@@ -155,7 +155,8 @@ class ServicerContext:
     # The request
 
     def invocation_metadata(self) -> tuple[Metadatum, ...]:
-        raw = getattr(getattr(self._call.server_context, "exchange", None), "raw_headers", ())
+        request = hooks_of(self._call.server_context)._http_request()
+        raw = () if request is None else request.raw_headers
         sent = grouped((key.decode(errors="replace"), value.decode(errors="replace")) for key, value in raw)
         found: list[Metadatum] = []
         for key, value in self._call.metadata.items():
@@ -181,22 +182,15 @@ class ServicerContext:
         return f"ipv6:%5B{host}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
 
     def auth_context(self) -> dict[str, list[bytes]]:
-        certificate = getattr(self._call.server_context, "certificate", {})
-        is_secure = self._uses_tls() or bool(certificate)
+        context = self._call.server_context
+        certificate = {} if context is None else context.certificate
+        is_secure = hooks_of(context)._uses_tls() or bool(certificate)
         found = {
             "transport_security_type": ["ssl" if is_secure else "insecure"],
             "security_level": ["TSI_PRIVACY_AND_INTEGRITY" if is_secure else "TSI_SECURITY_NONE"],
             **_certificate_properties(certificate),
         }
         return {key: [value.encode() for value in values] for key, values in found.items() if values}
-
-    def _uses_tls(self) -> bool:
-        context = context_of(self._call)
-        if exchange := getattr(context, "exchange", None):  # a call over HTTP or gRPC
-            return bool(exchange.scheme == "https")
-        return hasattr(context, "connection") and bool(
-            context.connection.session.link.get_extra_info("cipher")
-        )
 
     def peer_identity_key(self) -> str | None:
         return next((key for key in _IDENTITY_KEYS if key in self.auth_context()), None)
