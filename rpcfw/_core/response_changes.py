@@ -87,20 +87,14 @@ def change_response(
 
 def add_metadata_pairs(context: Any, part: Part, pairs: MetadataPairs) -> None:
     """Send gRPC headers or add trailers. Other protocols add reply metadata, and keep the earlier values of a name."""
+    hooks = hooks_of(context)
     if hasattr(context, "add_trailers"):  # only a `GrpcCall` has this method
         (context.send_headers if part == "headers" else context.add_trailers)(pairs)
         return
     added = as_mapping(pairs)
-    earlier = hooks_of(context)._earlier_reply_metadata()
+    earlier = hooks._earlier_reply_metadata()
     for name in added.keys() & earlier.keys():
         added[name] = repeated([*parts_of(earlier[name]), *parts_of(added[name])], added[name])
-    # Over HTTP, `set_reply_metadata` replaces earlier headers of the same names. Save the context's two header lists by
-    # attribute name, so that the replaced headers can be restored.
-    before = {name: getattr(context, name, ()) for name in ("reply_headers", "error_headers")}
     pack_metadata(added)  # validates the keys and values
-    context.set_reply_metadata(added)
-    # Restore the replaced headers, except Content-Type, of which a response can only have one.
-    for attribute, old_headers in before.items():
-        new_headers = getattr(context, attribute, ())
-        if lost := [pair for pair in old_headers if pair not in new_headers and pair[0] != "content-type"]:
-            setattr(context, attribute, [*lost, *new_headers])
+    with hooks._keeping_headers():
+        context.set_reply_metadata(added)
