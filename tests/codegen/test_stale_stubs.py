@@ -115,18 +115,14 @@ async def test_a_stream_takes_its_arguments_by_name(project):
         assert [each async for each in stubs.OrdersStub(client).place(5)] == ["shop=0 amount=5"]
 
 
-async def test_a_call_of_a_result_that_became_a_stream_fails(project):
-    stubs = stale(project, as_stream(BEFORE))
-    async with in_memory(project.loaded("contract").Orders()) as client:
-        with pytest.raises(rpcfw.InterfaceError, match=r"returns a stream.*rpcfw gen"):
-            await stubs.OrdersStub(client).place("tea")
+def test_a_call_of_a_result_that_became_a_stream_fails(project, call):
+    with pytest.raises(rpcfw.InterfaceError, match=r"returns a stream.*rpcfw gen"):
+        call(stale(project, as_stream(BEFORE)), "place", "tea")
 
 
-async def test_a_call_of_a_stream_that_became_one_result_fails(project):
-    stubs = stale(project, BEFORE, as_stream(BEFORE))
-    async with in_memory(project.loaded("contract").Orders()) as client:
-        with pytest.raises(rpcfw.InterfaceError, match=r"returns a single value.*rpcfw gen"):
-            stubs.OrdersStub(client).place("tea")
+def test_a_call_of_a_stream_that_became_one_result_fails(project, call):
+    with pytest.raises(rpcfw.InterfaceError, match=r"returns a single value.*rpcfw gen"):
+        list(call(stale(project, BEFORE, as_stream(BEFORE)), "place", "tea"))
 
 
 def test_a_removed_method_names_the_generator(project):
