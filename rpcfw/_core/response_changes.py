@@ -88,8 +88,7 @@ def change_response(
 def add_metadata_pairs(context: Any, part: Part, pairs: MetadataPairs) -> None:
     """Send gRPC headers or add trailers. Other protocols add reply metadata, and keep the earlier values of a name."""
     hooks = hooks_of(context)
-    if hasattr(context, "add_trailers"):  # only a `GrpcCall` has this method
-        (context.send_headers if part == "headers" else context.add_trailers)(pairs)
+    if hooks._send_grpc_metadata(pairs, in_headers=part == "headers"):
         return
     added = as_mapping(pairs)
     earlier = hooks._earlier_reply_metadata()

@@ -13,6 +13,7 @@ import pytest
 from rpcfw import Call, Code, MethodSpec, RpcError
 from rpcfw._core.idempotency_keys import KEY, MEMORY, SPAN
 from rpcfw._core.metadata import pack_metadata
+from rpcfw._core.principal import NOBODY
 from rpcfw.middleware import MemoryIdempotencyStore, Outcome
 from rpcfw.middleware.idempotency.store import MARGIN_S
 from tests.middleware.fleet import Act, Fleet, Gone, answers, call_of, fails, hangs, outcome
@@ -25,6 +26,7 @@ class Link:
 
     def __init__(self) -> None:
         self.orphaned = False
+        self.principal = NOBODY
         self.peer = "test"
         self.ended = False
 

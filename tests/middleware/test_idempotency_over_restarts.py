@@ -20,6 +20,7 @@ from rpcfw._core.call import chain
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.idempotency_keys import MEMORY, SPAN
 from rpcfw._core.metadata import pack_metadata
+from rpcfw._core.principal import NOBODY
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware import (
     Hedge,
@@ -38,6 +39,7 @@ class Exchange:
 
     def __init__(self) -> None:
         self.orphaned = False
+        self.principal = NOBODY
         self.peer = "client"
         self.ended = False
 

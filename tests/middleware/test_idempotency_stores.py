@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -186,9 +185,8 @@ async def test_a_call_with_other_arguments_does_not_get_a_true_duplicate_rejecte
 @virtual_time
 async def test_background_work_starts_if_the_caller_leaves_while_the_result_is_being_stored() -> None:
     started = asyncio.Event()
-    context = SimpleNamespace(
-        after_reply=SimpleNamespace(start=started.set, is_held=False), cancelled=True, orphaned=False
-    )
+    context = rpcfw.ServerContext(cancelled=True)
+    context.pending_work().starts.append(started.set)
     handler = one_tenant_cache(store=Shelf())(answers("done"))
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(handler(keyed("k", server_context=context)), 0.015)

@@ -13,10 +13,9 @@ from uuid import UUID
 
 import msgspec
 
-from rpcfw._core.call import Call
+from rpcfw._core.call import Call, hooks_of
 from rpcfw._core.failures.public import with_advice
 from rpcfw._core.idempotency_keys import KEY, has_generated_key
-from rpcfw._core.principal import NOBODY
 from rpcfw._core.references import REFERENCE_KEY
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
@@ -64,8 +63,7 @@ def key_of(call: Call, metadata: Mapping[str, str | bytes], scope: object = None
 
 def user_of(call: Call) -> str:
     """Return the name of a call's authenticated user, or an empty string."""
-    # A fake context in a test may have no principal.
-    return getattr(call.server_context, "principal", NOBODY).name
+    return call.principal.name
 
 
 def is_random(metadata: Mapping[str, str | bytes]) -> bool:
@@ -97,8 +95,7 @@ def shared_key_error(call: Call, *, has_dependencies: bool, one_tenant_fix: str)
 
 def digest_of_call(call: Call) -> bytes:
     """Return a hash of a call's arguments, and of its object if the call is made on a reference."""
-    # Only the native protocol passes objects by reference, so other contexts lack this attribute.
-    objects = getattr(call.server_context, "exported_objects", None)
+    objects = hooks_of(call.server_context)._remote_objects()
     arguments = given_arguments(call.method, call.arguments)
     if objects is None or not objects.identities:
         return digest_of((None, arguments))
