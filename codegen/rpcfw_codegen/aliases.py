@@ -12,7 +12,7 @@ import typing
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from rpcfw._core.hints import annotations_of, subscript_of
+from rpcfw._core.hints import Unresolved, annotations_of, read_annotations, subscript_of
 from rpcfw_codegen.import_paths import assigned_at, globals_of
 from rpcfw_codegen.names import Origin
 
@@ -31,7 +31,7 @@ def aliases_in(function: Any, parameter: str) -> list[Alias]:
     module = getattr(function, "__module__", "")
     names = globals_of(module)
     found = _named(written, module, names) if isinstance(written, str) else _held(written, module, names)
-    return [Alias(origin, _resolved(value, names)) for origin, value in found]
+    return [Alias(origin, _resolved(value, function)) for origin, value in found]
 
 
 def _named(source: str, module: str, names: Mapping[str, Any]) -> Iterator[Alias]:
@@ -73,10 +73,7 @@ def _is_alias(name: str, value: Any) -> bool:
     return subscript_of(value) is not None
 
 
-def _resolved(value: Any, names: Mapping[str, Any]) -> Any:
-    """Resolve the forward references in a type alias, using the given module globals."""
-    holder = type("Holder", (), {"__annotations__": {"alias": value}})
-    try:
-        return typing.get_type_hints(holder, dict(names), include_extras=True)["alias"]
-    except NameError:
-        return value
+def _resolved(value: Any, function: Any) -> Any:
+    """Resolve the forward references in a type alias that a function's annotation uses."""
+    hint = read_annotations(function, written={"alias": value})["alias"]
+    return value if isinstance(hint, Unresolved) else hint

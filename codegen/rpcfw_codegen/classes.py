@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from rpcfw._core.hints import UnresolvedAnnotation, function_hints, is_protocol, signature_of
+from rpcfw._core.hints import Unresolved, is_protocol, read_annotations, signature_of
 from rpcfw._core.interface import REQUIRED, blocking_of
 from rpcfw._core.interface.spec import MethodSpec, Parameter
 from rpcfw._core.references import Remote
@@ -266,12 +266,8 @@ class ServiceClasses:
 
     def _declared_class(self, method: MethodSpec, parameter: str) -> object:
         """Return the class in the annotation of a parameter or of "return", or None if it is unknown."""
-        try:
-            hint = function_hints(self.interface.function(method), {}, {}).get(parameter)
-        # the annotation refers to a local variable of the enclosing function
-        except UnresolvedAnnotation:
-            return None
-        return node_of(hint).cls
+        hint = read_annotations(self.interface.function(method)).get(parameter)
+        return None if isinstance(hint, Unresolved) else node_of(hint).cls
 
 
 def _receiver(method: MethodSpec) -> str:

@@ -14,6 +14,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
+from rpcfw._core.hints import signature_of
+
 type LifespanSource = AbstractAsyncContextManager[Any] | Callable[[], AbstractAsyncContextManager[Any]]
 """An async context manager, or a factory for one. The factory is called without arguments on the server's loop."""
 type Lifespans = LifespanSource | Sequence[LifespanSource] | None
@@ -55,8 +57,8 @@ def sources_of(lifespan: Any) -> list[LifespanSource]:
 def requires_arguments(function: Any, *, follow_wrapped: bool = True) -> bool:
     """Return whether a function has a required parameter."""
     try:
-        with contextlib.suppress(ValueError, NameError):  # the signature is unavailable
-            inspect.signature(function, follow_wrapped=follow_wrapped).bind()
+        with contextlib.suppress(ValueError):  # the signature is unavailable
+            signature_of(function, follow_wrapped=follow_wrapped).bind()
     except TypeError:
         return True
     return False

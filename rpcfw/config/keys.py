@@ -18,13 +18,22 @@ import functools
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from decimal import Decimal
-from typing import Annotated, Any, NamedTuple, get_type_hints
+from typing import Annotated, Any, NamedTuple
 
 from pydantic import AliasChoices, AliasPath, RootModel, SecretBytes
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from rpcfw._core.hints import UnresolvedAnnotation, aliased, alternatives_of, arguments_of, class_of, is_alias
+from rpcfw._core.hints import (
+    Unresolved,
+    UnresolvedAnnotation,
+    aliased,
+    alternatives_of,
+    arguments_of,
+    class_of,
+    field_hints,
+    is_alias,
+)
 from rpcfw._core.text.logs import get_logger
 from rpcfw.config.source import BinaryValue, ConfigError, FileValue, merged
 from rpcfw.config.values import CommentedOut, FlatKey, WrittenFloat
@@ -453,9 +462,8 @@ def _field_types(hint: Any) -> dict[str, Any]:
         if fields := getattr(member, "__pydantic_fields__", None):
             own = {key: field.annotation for name, field in fields.items() for key in names_of(name, field)}
         elif dataclasses.is_dataclass(member) or hasattr(member, "__required_keys__"):  # or a TypedDict
-            own = dict.fromkeys(getattr(member, "__annotations__", ()))
-            with contextlib.suppress(NameError):
-                own = get_type_hints(member)
+            hints = field_hints(class_of(member))
+            own = {name: None if isinstance(kind, Unresolved) else kind for name, kind in hints.items()}
         # If the members of a union disagree about a key's type, None marks it as unknown.
         found |= {name: kind if found.get(name, kind) == kind else None for name, kind in own.items()}
     return found

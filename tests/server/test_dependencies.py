@@ -86,7 +86,7 @@ class Greeter(Protocol):
 
 async def test_an_implementation_can_add_a_dependency_and_use_names_that_do_not_exist():
     class Implementation:
-        async def greet(self, greeting: Missing, user: User) -> Missing:  # noqa: F821
+        async def greet(self, greeting: str, user: Annotated[Missing, rpcfw.Depends(get_user)]) -> Missing:  # noqa: F821
             return f"{greeting} {user}"
 
     async with serving(type("Both", (Implementation, Greeter), {})(), Greeter) as greeter:

@@ -10,8 +10,9 @@ ordinary calls, because they test each member.
 from __future__ import annotations
 
 import functools
-import inspect
 from typing import TypeGuard, cast
+
+from rpcfw._core.hints import annotations_of
 
 
 def inherits[T](value: object, base: type[T]) -> TypeGuard[T]:
@@ -26,7 +27,7 @@ def provides[T](value: object, base: type[T]) -> TypeGuard[T]:
 
 @functools.cache
 def _members_of(base: type) -> list[str]:
-    names = [*vars(base), *inspect.get_annotations(base)]
+    names = [*vars(base), *annotations_of(base)]
     return [name for name in names if not name.startswith("__")]
 
 

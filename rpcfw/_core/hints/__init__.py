@@ -7,6 +7,7 @@ from rpcfw._core.hints.annotations import (
     QUALIFIERS,
     SETS,
     class_hints,
+    field_hints,
     function_hints,
     is_as_written,
     namespace_of,
@@ -21,7 +22,7 @@ from rpcfw._core.hints.parts import (
     unwrapped,
     without_annotations,
 )
-from rpcfw._core.hints.scope import Namespace, UnresolvedAnnotation, import_deferred
+from rpcfw._core.hints.scope import Namespace, Unresolved, UnresolvedAnnotation, read_annotations, resolved
 from rpcfw._core.hints.variables import (
     Bindings,
     class_bindings,
@@ -42,6 +43,7 @@ __all__ = [
     "Bindings",
     "Namespace",
     "Subscript",
+    "Unresolved",
     "UnresolvedAnnotation",
     "aliased",
     "alternatives_of",
@@ -51,8 +53,8 @@ __all__ = [
     "class_bindings",
     "class_hints",
     "class_of",
+    "field_hints",
     "function_hints",
-    "import_deferred",
     "is_alias",
     "is_as_written",
     "is_protocol",
@@ -61,7 +63,9 @@ __all__ = [
     "metadata_of",
     "namespace_of",
     "parts_of",
+    "read_annotations",
     "rebuilt",
+    "resolved",
     "set_annotations",
     "signature_of",
     "subscript_of",

@@ -1,4 +1,4 @@
-"""Reads and replaces annotations without resolving them.
+"""Reads and replaces annotations without resolving them. Use `read_annotations` if you need their types.
 
 Python evaluates annotations on first access, which raises NameError for a name that is defined later or only
 imported under `if TYPE_CHECKING:`. Use these functions instead of `__annotations__` and `inspect.signature`.
@@ -7,24 +7,43 @@ imported under `if TYPE_CHECKING:`. Use these functions instead of `__annotation
 from __future__ import annotations
 
 import inspect
-from annotationlib import Format, get_annotations
+from annotationlib import Format, call_evaluate_function, get_annotations
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar, Union
 
 
-def annotations_of(owner: Any) -> dict[str, Any]:
+def annotations_of(owner: Any, form: Format = Format.FORWARDREF) -> dict[str, Any]:
     """Return the annotations of a function or class, excluding inherited ones.
 
-    Undefined names are returned as forward references.
+    Undefined names are returned as forward references. A type alias or a type variable has one annotation, under its
+    own name: the type that it stands for.
     """
-    annotations = get_annotations(owner, format=Format.FORWARDREF)
+    if type(owner).__name__ in ("TypeAliasType", "TypeVar"):
+        evaluator = evaluator_of(owner)
+        if evaluator is None:
+            return {}
+        value = call_evaluate_function(evaluator, form)
+        # A tuple has the constraints of a type variable, and `|` cannot join quoted ones.
+        return {owner.__name__: Union[value] if isinstance(value, tuple) else value}  # noqa: UP007
+    annotations = get_annotations(owner, format=form)
     if annotations or not inspect.isroutine(owner):
         return annotations
     if (wrapped := getattr(owner, "__wrapped__", None)) is not None:
         # `functools.wraps` copies `__annotate__` instead of `__annotations__`. If code has assigned the wrapped
         # function's `__annotations__` directly, the wrapper therefore has no annotations.
-        return annotations_of(wrapped)
+        return annotations_of(wrapped, form)
     return annotations
+
+
+def evaluator_of(owner: Any) -> Any:
+    """Return the function with which Python evaluates an object's annotations, or None if it has none."""
+    if isinstance(owner, TypeVar):
+        if owner.has_default():
+            return owner.evaluate_default
+        return owner.evaluate_constraints or owner.evaluate_bound
+    if type(owner).__name__ == "TypeAliasType":
+        return getattr(owner, "evaluate_value", None) or (lambda _format: owner.__value__)
+    return getattr(owner, "__annotate__", None)
 
 
 def set_annotations(cls: type, annotations: dict[str, Any]) -> None:

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import typing
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 from rpcfw._core.custom_types.messages import files_of
-from rpcfw._core.hints import without_annotations
+from rpcfw._core.hints import read_annotations, resolved, without_annotations
 from rpcfw._core.interface.declare import spec_of
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.http_mapping import status_of_declared
@@ -121,7 +120,8 @@ def _computed(info: Any) -> Schema | None:
     describer = Describer({}, in_model=True, detailed=True)
     with contextlib.suppress(Exception):  # evaluating an annotation can raise anything
         getter = getattr(info.wrapped_property, "fget", None) or info.wrapped_property.func
-        described = describer.describe(typing.get_type_hints(getter).get("return", info.return_type))
+        hint, _ = without_annotations(resolved(read_annotations(getter)).get("return", info.return_type))
+        described = describer.describe(hint)
         return {"type": described, "definitions": _definitions(describer, in_computed_field=True)}
     return None
 

@@ -47,6 +47,12 @@ def is_blocking_generator(method: Any) -> bool:
     return inspect.isgeneratorfunction(function) and not inspect.isasyncgenfunction(function)
 
 
+def is_blocking_stream(method: Any) -> bool:
+    """Return whether a method is a sync generator function below `@in_thread`, and perhaps other decorators."""
+    noted = getattr(method, _BLOCKING, None)
+    return isinstance(noted, tuple) and is_blocking_generator(noted[1])
+
+
 def _determines_result(method: Any) -> bool:
     kinds = inspect.isgeneratorfunction, inspect.isasyncgenfunction, inspect.iscoroutinefunction
     return any(is_kind(method) for is_kind in kinds)

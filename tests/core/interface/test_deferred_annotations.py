@@ -4,6 +4,7 @@ import importlib
 import inspect
 import sys
 import textwrap
+from datetime import date
 from decimal import Decimal
 
 import pytest
@@ -17,7 +18,7 @@ from rpcfw_codegen import generate
 HEADER = """
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, NamedTuple, NotRequired, Protocol, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Annotated, Generic, NamedTuple, NotRequired, Optional, Protocol, TypedDict, TypeVar
 import decimal, functools, msgspec, pydantic, rpcfw
 if TYPE_CHECKING:
     from decimal import Decimal
@@ -37,8 +38,9 @@ def load(tmp_path, monkeypatch):
     """Return a function that imports source code as the module `deferred`."""
     monkeypatch.syspath_prepend(tmp_path)
 
-    def load(*parts):
-        (tmp_path / "deferred.py").write_text("\n".join([HEADER, *map(textwrap.dedent, parts)]))
+    def load(*parts, future=False):
+        header = f"from __future__ import annotations{HEADER}" if future else HEADER
+        (tmp_path / "deferred.py").write_text("\n".join([header, *map(textwrap.dedent, parts)]))
         importlib.invalidate_caches()
         return importlib.import_module("deferred")
 
@@ -72,19 +74,88 @@ async def test_a_struct_field_may_have_the_name_of_its_module(load, rpcfw_memory
         assert await client.stub(module.Echo).echo(message) == message
 
 
-@pytest.mark.parametrize(
-    "source",
-    [
-        "class Message(msgspec.Struct): date: date",
-        "@dataclass\nclass Message:\n    day: date\n    @property\n    def date(self): ...",
-        "@rpcfw.service\nclass Message:\n    async def date(self) -> date: ...",
-        "@dataclass\nclass Message:\n    data: bytes\n    bytes: int = 0",
-    ],
-    ids=["field", "property", "method", "default"],
-)
-def test_a_member_that_hides_a_type_is_reported_with_the_fix(load, source):
-    with pytest.raises(rpcfw.InterfaceError, match="hides a type of the same name, rename it"):
-        load("from datetime import date", source, ECHO)
+HIDING = {
+    "struct": "class Message(msgspec.Struct): date: date",
+    "optional": "@dataclass\nclass Message:\n    date: Optional[date] = None",
+    "union": "@dataclass(slots=True)\nclass Message:\n    date: date | None = None",
+    "named_tuple": "class Message(NamedTuple):\n    date: Optional[date] = None",
+    "property": "@dataclass\nclass Message:\n    day: date\n    @property\n    def date(self): ...",
+    "builtin": "@dataclass\nclass Message:\n    day: list[date] | date\n    list: int = 0",
+}
+DATES = ["from datetime import date", "if TYPE_CHECKING:\n    from datetime import date"]
+
+
+@pytest.mark.parametrize("future", [False, True], ids=["native", "future"])
+@pytest.mark.parametrize("imports", DATES, ids=["ordinary", "type_checking"])
+@pytest.mark.parametrize("source", HIDING.values(), ids=HIDING)
+async def test_a_field_does_not_hide_a_type(load, rpcfw_memory, source, imports, future):
+    module = load(imports, source, ECHO, future=future)
+    message = module.Message(date(2030, 1, 2))
+    async with rpcfw_memory(module.Echo()) as client:
+        assert await client.stub(module.Echo).echo(message) == message
+
+
+@pytest.mark.parametrize("future", [False, True], ids=["native", "future"])
+async def test_a_method_does_not_hide_a_type_but_a_constant_of_the_class_applies(load, rpcfw_memory, future):
+    source = """
+    from datetime import date
+    @rpcfw.service
+    class Diary:
+        LIMIT = 1
+        async def date(self) -> date: ...
+        async def list(self, days: Annotated[list[date], msgspec.Meta(max_length=LIMIT)]) -> list[date]:
+            return days
+    """
+    module = load(source, future=future)
+    days = [date(2030, 1, 2)]
+    async with rpcfw_memory(module.Diary()) as client:
+        assert await client.stub(module.Diary).list(days) == days
+        with pytest.raises(rpcfw.RpcError, match="length"):
+            await client.stub(module.Diary).list(days * 2)
+
+
+@pytest.mark.parametrize("future", [False, True], ids=["native", "future"])
+def test_a_field_that_hides_a_type_from_pydantic_is_reported_with_the_fix(load, future):
+    model = "class Message(pydantic.BaseModel):\n    date: Optional[date] = None"
+    with pytest.raises(rpcfw.InterfaceError, match="hides the type of 'date' from pydantic; rename it"):
+        load("from datetime import date", model, ECHO, future=future)
+
+
+@pytest.mark.parametrize("future", [False, True], ids=["native", "future"])
+async def test_a_dependency_alias_in_the_class_body_runs(load, rpcfw_memory, future):
+    source = """
+    @rpcfw.service
+    class Api(Protocol):
+        async def run(self) -> int: ...
+    class Service(Api):
+        Two = Annotated[int, rpcfw.Depends(lambda: 2)]
+        async def run(self, two: Two = 0) -> int:
+            return two
+    """
+    module = load(source, future=future)
+    async with rpcfw_memory(module.Service()) as client:
+        assert await client.stub(module.Api).run() == 2
+
+
+async def test_a_condition_in_a_constraint_is_kept_beside_a_missing_type(load, rpcfw_memory):
+    source = """
+    LIMIT = None
+    @rpcfw.service
+    class Api:
+        async def run(
+            self, size: Annotated[int, msgspec.Meta(le=LIMIT or 5)], _: Annotated[Database, rpcfw.Depends(dict)]
+        ) -> None: ...
+    """
+    module = load(source)
+    async with rpcfw_memory(module.Api()) as client:
+        with pytest.raises(rpcfw.RpcError, match="<= 5"):
+            await client.stub(module.Api).run(6)
+
+
+@pytest.mark.parametrize("future", [False, True], ids=["native", "future"])
+def test_a_field_does_not_stand_in_for_a_type_that_cannot_be_imported(load, future):
+    with pytest.raises(rpcfw.InterfaceError, match="import of 'Database'"):
+        load("@dataclass\nclass Message:\n    Database: Optional[Database] = None", ECHO, future=future)
 
 
 async def test_a_model_may_name_a_later_one(load, rpcfw_memory):
@@ -162,12 +233,12 @@ class Store(Shop):
     def __init__(self, database: Database | None = None) -> None: ...
 
     @logged
-    async def pay(self, amount: Database) -> Database:
+    async def pay(self, amount: Decimal) -> Database:
         if amount < 1:
             raise TooCheap(amount + 1)
         return [amount]
 
-    async def prices(self, end: Database = None) -> Database:
+    async def prices(self, end: Decimal | None = None) -> Database:
         yield end
 
 def create(database: Database | None = None) -> Store:

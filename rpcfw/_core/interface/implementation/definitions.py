@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-import builtins
 import dataclasses
 import inspect
-import re
 from collections.abc import Iterator, Mapping
 from types import FunctionType
 from typing import Any
 
 from rpcfw._core.hints import (
-    UnresolvedAnnotation,
+    Unresolved,
     annotations_of,
     class_bindings,
     is_protocol,
+    read_annotations,
     signature_of,
     substitute,
 )
-from rpcfw._core.hints.scope import Scope
 from rpcfw._core.interface.dependencies import Dependency, dependencies_of
 from rpcfw._core.interface.implementation.lineage import LocalMethod
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, layers_of
@@ -49,7 +47,9 @@ class Definition:
 
     def dependencies(self, method: MethodSpec) -> Mapping[str, Dependency]:
         """Return the function's dependencies by parameter name."""
-        return dependencies_of(self.function, ["self", *(each.name for each in method.parameters)])
+        return dependencies_of(
+            self.function, ["self", *(each.name for each in method.parameters)], self.owner
+        )
 
     def parameters(self, method: MethodSpec) -> dict[str, inspect.Parameter]:
         """Return the parameters that are not dependencies, by their names in the interface if they have one."""
@@ -77,26 +77,26 @@ class Definition:
         return by_position | {each.name: each for each in own if each.name not in renamed}
 
     def hint(self, name: str, implementation: type, interface: Any) -> Any:
-        """Return a resolved annotation, or `Any` if it is missing or names a type that does not exist at run time."""
+        """Return the type in an annotation, or `Any`. Raises InterfaceError if that of a parameter is unknown."""
         if hasattr(self.function, "raw_function"):  # pydantic's `validate_call` enforces its annotations
             return Any
-        inner = inspect.unwrap(self.function)
-        written = annotations_of(self.function).get(name, Any)
-        try:
-            # Built-ins override the class's names, so that a method named `list` does not hide the type.
-            ((_, hint),) = Scope(
-                inner, {**vars(self.owner), **vars(builtins), **inner.__globals__}, {}
-            ).resolve({name: written})
-        except UnresolvedAnnotation as error:
-            # Nothing is lost if the interface's method has the same annotation.
-            if name != "return" and written not in annotations_of(interface).values():
-                problem = f"{self.where}: cannot enforce the annotation of {name!r}: {error}"
-                # A call inside `Annotated`, such as `Field(gt=0)`, is probably a constraint that must not be skipped.
-                if re.search(r"Annotated\[.*\w\(", getattr(written, "__forward_arg__", str(written))):
-                    raise InterfaceError(problem) from None
-                get_logger("rpcfw").warning("%s", problem)
+        hint = read_annotations(self.function, cls=self.owner).get(name, Any)
+        if isinstance(hint, Unresolved):
+            self._report(name, hint, interface)
             return Any
         return substitute(hint, class_bindings(implementation).get(self._annotating_class(), {}))
+
+    def _report(self, name: str, hint: Unresolved, interface: Any) -> None:
+        """Report an annotation that cannot be resolved, unless nothing is lost without it."""
+        # The interface may have found a local variable of the function that declares both.
+        if annotations_of(self.function)[name] in annotations_of(interface).values():
+            return
+        problem = f"{self.where}: cannot enforce the annotation of {name!r}: {hint.problem}"
+        parameter = signature_of(self.function).parameters.get(name)
+        if parameter and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            raise InterfaceError(problem)
+        # The interface determines the result, and no declaration applies to `*args`.
+        get_logger("rpcfw").warning("%s", problem)
 
     def _annotating_class(self) -> type:
         """Return the class whose type variables the annotations use. A subclass may only wrap a base's function."""

@@ -213,9 +213,11 @@ async def test_an_interceptor_cannot_make_an_mcp_client_repeat_another_tool(note
     assert (response.status, "invalid token" in str(response.json()["result"])) == (200, True)
 
 
-def test_an_unresolved_request_annotation_is_reported(notes, caplog):
+def test_an_unresolved_request_annotation_is_reported(notes):
     class Notes(notes.stubs.NotesServicer):
         async def Get(self, request: "local_pb2.Note", context): ...  # noqa: F821
 
-    rpcfw.serve(from_servicer(Notes(), notes.pb2))
-    assert "cannot enforce the annotation of 'request'" in caplog.text
+    with pytest.raises(
+        rpcfw.InterfaceError, match=r"cannot enforce the annotation of 'request'.*'local_pb2'"
+    ):
+        rpcfw.serve(from_servicer(Notes(), notes.pb2))
