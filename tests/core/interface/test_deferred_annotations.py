@@ -158,6 +158,22 @@ def test_a_field_does_not_stand_in_for_a_type_that_cannot_be_imported(load, futu
         load("@dataclass\nclass Message:\n    Database: Optional[Database] = None", ECHO, future=future)
 
 
+@pytest.mark.parametrize("future", [False, True], ids=["native", "future"])
+async def test_an_inherited_constructor_is_read_in_its_own_module(load, rpcfw_memory, future):
+    source = """
+    import pydantic_settings
+    class Settings(pydantic_settings.BaseSettings):
+        deferred_size: int = 2
+    @rpcfw.service
+    class Api:
+        async def run(self, settings: Settings = rpcfw.Depends(Settings)) -> int:
+            return settings.deferred_size
+    """
+    module = load(source, future=future)
+    async with rpcfw_memory(module.Api()) as client:
+        assert await client.stub(module.Api).run() == 2
+
+
 async def test_a_model_may_name_a_later_one(load, rpcfw_memory):
     module = load(
         "class Message(pydantic.BaseModel): part: Part\nclass Part(pydantic.BaseModel): size: int", ECHO
