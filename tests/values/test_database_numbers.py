@@ -91,7 +91,7 @@ def test_a_number_is_converted_in_a_collection(send, number, expected):
     assert send(tuple[report, cls | None], (report(expected), number)) == (report(expected), expected)
 
 
-@pytest.mark.parametrize("send", [in_protobuf, in_json])
+@pytest.mark.parametrize("send", [in_protobuf, in_msgpack, in_json])
 @pytest.mark.parametrize(("number", "expected"), CONVERTED)
 def test_a_number_is_converted_in_an_instance(send, number, expected):
     cls = type(expected)
@@ -112,22 +112,21 @@ def test_a_number_is_converted_in_each_kind_of_class(send, define):
     fields = {"mean": float, "exists": bool}
     report = define("Report", fields if define is TypedDict else [*fields.items()])
     row = dataclasses.make_dataclass("Row", fields)
-    for create in (dict, row) if send is in_msgpack else (dict, row, report):
+    for create in (dict, row, report):
         value = create(mean=Decimal("1.5"), exists=1)
         assert repr(send(report, value)) == repr(report(mean=1.5, exists=True))
         assert repr(send(list[report], [value])) == repr([report(mean=1.5, exists=True)])
 
 
 @pytest.mark.parametrize("define", [NamedTuple, msgspec.defstruct, dataclasses.make_dataclass])
-def test_msgpack_leaves_the_numbers_in_an_instance_to_the_receiver(define):
+def test_msgpack_converts_the_numbers_in_a_subclass(define):
     report = define("Report", [("mean", float)])
 
     class Detailed(report):
         pass
 
     for create in (report, Detailed):
-        with pytest.raises(ValueError, match="Expected `float`"):
-            in_msgpack(list[report], [create(Decimal("1.5"))])
+        assert in_msgpack(list[report], [create(Decimal("1.5"))]) == [report(1.5)]
 
 
 @pytest.mark.parametrize("send", [in_protobuf, in_msgpack, in_json])

@@ -917,7 +917,7 @@ class Comment:
 )
 def test_json_rejects_an_object_in_place_of_a_scalar(declared, make):
     assert b"HASH" in json_encoder(declared)(make('":{"hash":"HASH"},{'))
-    with pytest.raises(ValueError, match="expected a scalar, got an object"):
+    with pytest.raises(ValueError, match="has no fields, but got Account"):
         json_encoder(declared)(make(Account(1)))
 
 

@@ -7,4 +7,6 @@ write every field of an object, so each value is checked first:
    is then encoded as it is.
 2. Otherwise, `conform` turns dicts, rows and subclasses into instances of the declared classes, and `msgpack` or `json`
    converts the parts that need it.
+
+A reply also passes the `gate`, which repairs its scalars and collections in the same way for every format.
 """

@@ -17,10 +17,10 @@ from rpcfw._core.codec.send.json import (
     JSON_WRITER,
     JsonWriter,
     encode_finite,
+    gated,
     with_options,
     writer_with_options,
 )
-from rpcfw._core.codec.send.msgpack import Reducer
 from rpcfw._core.codec.send.rows import rows_converter
 from rpcfw._core.codec.send.untyped_dataclasses import pydantic_class_of
 from rpcfw._core.tree import Anything, Items, Node, Record
@@ -43,7 +43,7 @@ class Exclusion:
     def encoder(self, node: Node) -> Convert:
         """Return a function that encodes a value as JSON without these fields."""
         writer = _ExcludingWriter(self)
-        return on_first_use(lambda: then(Reducer().checker(node), writer.always(node), encode_finite))
+        return on_first_use(lambda: gated(node, then(writer.always(node), encode_finite)))
 
 
 @dataclasses.dataclass(frozen=True)
