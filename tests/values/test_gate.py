@@ -123,3 +123,10 @@ def test_the_scalars_of_a_model_are_not_mistaken_for_each_other():
 def test_an_object_is_not_sent_as_a_whole_result_without_declared_fields(declared, encoder):
     with pytest.raises(ValueError, match="got Account"):
         encoder(declared)(Account())
+
+
+@pytest.mark.filterwarnings("error")
+def test_pydantic_does_not_warn_about_the_collections_of_a_repaired_model():
+    model = pydantic.create_model("Model", total=float, sizes=tuple[int, ...])
+    value = model.model_construct(total=Decimal("1.5"), sizes=[1])
+    assert json_encoder(model)(value) == b'{"total":1.5,"sizes":[1]}'
