@@ -8,7 +8,12 @@ enum { RULE_ITEMS, RULE_VALUES, RULE_POSITIONS, RULE_KEYS, RULE_ATTRIBUTES, RULE
        RULE_SLOTS };
 #define FEW 16
 
-static int satisfies(PyObject *rule, PyObject *value, int depth);
+/* For each field, the class that it has had in an earlier row of a list, if that class passes without a condition. */
+typedef struct {
+    PyTypeObject *classes[FEW];
+} Seen;
+
+static int satisfies(PyObject *rule, PyObject *value, Seen *seen, int depth);
 
 /* Return whether a class is `str`, a number or another built-in class whose instances contain nothing. */
 static inline int is_built_in_scalar(PyTypeObject *cls) { return !(cls->tp_flags & (Py_TPFLAGS_HEAPTYPE | Py_TPFLAGS_HAVE_GC)); }
@@ -24,20 +29,29 @@ static inline PyObject *rule_for(PyObject *expected, PyTypeObject *cls) {
     return PyDict_GetItemWithError(expected, (PyObject *)&PyEllipsis_Type); /* OTHER_CLASSES */
 }
 
-static inline int follows(PyObject *rule, PyObject *value, int depth) {
+static inline int follows(PyObject *rule, PyObject *value, Seen *seen, int depth) {
     if (rule == Py_None) return 1;
     if (rule == NULL) return PyErr_Occurred() ? -1 : 0;
     int is_deep = depth > 16; /* the value may contain itself */
     if (is_deep && Py_EnterRecursiveCall(" while checking a value")) return -1;
     Py_INCREF(value);
-    int result = satisfies(rule, value, depth + 1);
+    int result = satisfies(rule, value, seen, depth + 1);
     Py_DECREF(value);
     if (is_deep) Py_LeaveRecursiveCall();
     return result;
 }
 
 static inline int matches(PyObject *expected, PyObject *value, int depth) {
-    return expected == Py_None ? 1 : follows(rule_for(expected, Py_TYPE(value)), value, depth);
+    return expected == Py_None ? 1 : follows(rule_for(expected, Py_TYPE(value)), value, NULL, depth);
+}
+
+/* Like `matches`, for the field at `place`. `seen` is NULL outside a list. */
+static inline int field_matches(PyObject *expected, PyObject *value, Seen *seen, Py_ssize_t place, int depth) {
+    if (seen == NULL || place >= FEW || expected == Py_None) return matches(expected, value, depth);
+    if (seen->classes[place] == Py_TYPE(value)) return 1;
+    PyObject *rule = rule_for(expected, Py_TYPE(value));
+    if (rule == Py_None) seen->classes[place] = Py_TYPE(value);
+    return follows(rule, value, NULL, depth);
 }
 
 static int items_match(PyObject *expected, PyObject *value, int depth) {
@@ -47,11 +61,15 @@ static int items_match(PyObject *expected, PyObject *value, int depth) {
     if (items == NULL) return -1;
     PyTypeObject *cls = NULL; /* the items usually have one class, whose rule is then looked up only once */
     PyObject *rule = NULL;
+    Seen seen;
     int result = 1;
     for (Py_ssize_t i = 0; result > 0 && i < PySequence_Fast_GET_SIZE(items); i++) {
         PyObject *item = PySequence_Fast_GET_ITEM(items, i);
-        if (Py_TYPE(item) != cls) rule = rule_for(expected, cls = Py_TYPE(item));
-        result = follows(rule, item, depth);
+        if (Py_TYPE(item) != cls) {
+            rule = rule_for(expected, cls = Py_TYPE(item));
+            seen = (Seen){0};
+        }
+        result = follows(rule, item, &seen, depth);
     }
     Py_DECREF(items);
     return result;
@@ -114,7 +132,7 @@ static int attributes_match(PyObject *attributes, PyObject *value, int depth) {
     return result;
 }
 
-static int stored_match(PyObject *attributes, PyObject *value, int depth) {
+static int stored_match(PyObject *attributes, PyObject *value, Seen *seen, int depth) {
     PyObject *state = PyObject_GenericGetDict(value, NULL);
     if (state == NULL) return -1;
     int result = 1;
@@ -124,7 +142,7 @@ static int stored_match(PyObject *attributes, PyObject *value, int depth) {
         if (!PyDict_Next(state, &at, &name, &part) || name != PyTuple_GET_ITEM(pair, 0))
             part = PyDict_GetItemWithError(state, PyTuple_GET_ITEM(pair, 0));
         if (part != NULL)
-            result = matches(PyTuple_GET_ITEM(pair, 1), part, depth);
+            result = field_matches(PyTuple_GET_ITEM(pair, 1), part, seen, i, depth);
         else
             result = PyErr_Occurred() ? -1 : 0;
     }
@@ -132,19 +150,19 @@ static int stored_match(PyObject *attributes, PyObject *value, int depth) {
     return result;
 }
 
-static int slots_match(PyObject *slots, PyObject *value, int depth) {
+static int slots_match(PyObject *slots, PyObject *value, Seen *seen, int depth) {
     int result = 1;
     for (Py_ssize_t i = 0; result > 0 && i < PyList_GET_SIZE(slots); i++) {
         PyObject *pair = PyList_GET_ITEM(slots, i);
         PyMemberDescrObject *slot = (PyMemberDescrObject *)PyTuple_GET_ITEM(pair, 0);
         if (!PyObject_TypeCheck(value, PyDescr_TYPE(slot)) || slot->d_member->type != T_OBJECT_EX) return 0;
         PyObject *part = *(PyObject **)((char *)value + slot->d_member->offset);
-        result = part == NULL ? 0 : matches(PyTuple_GET_ITEM(pair, 1), part, depth);
+        result = part == NULL ? 0 : field_matches(PyTuple_GET_ITEM(pair, 1), part, seen, i, depth);
     }
     return result;
 }
 
-static int satisfies(PyObject *rule, PyObject *value, int depth) {
+static int satisfies(PyObject *rule, PyObject *value, Seen *seen, int depth) {
     if (!PyTuple_CheckExact(rule)) {
         PyObject *answer = PyObject_CallOneArg(rule, value);
         int result = answer == NULL ? -1 : PyObject_IsTrue(answer);
@@ -160,8 +178,8 @@ static int satisfies(PyObject *rule, PyObject *value, int depth) {
     case RULE_POSITIONS: return positions_match(details, value, depth);
     case RULE_KEYS: return keys_match(details, value, depth);
     case RULE_ATTRIBUTES: return attributes_match(details, value, depth);
-    case RULE_STORED: return stored_match(details, value, depth);
-    case RULE_SLOTS: return slots_match(details, value, depth);
+    case RULE_STORED: return stored_match(details, value, seen, depth);
+    case RULE_SLOTS: return slots_match(details, value, seen, depth);
     }
     PyErr_SetString(PyExc_ValueError, "unknown kind of rule");
     return -1;

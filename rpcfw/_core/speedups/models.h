@@ -9,13 +9,18 @@ a value. The caller then passes the whole model to msgspec, which alone defines 
 typedef struct {
     char *start;
     size_t size, room;
-    PyObject *known; /* {class: (names, marked names, is simple, is nested, are plain), or a scalar's encoder} */
-    int checks_plain; /* whether a plain field must not hold a record; see rpcfw/_core/codec/send/strays.py */
+    PyObject *known; /* {class: (names, marked names, is simple, is nested, kinds), or a scalar's (encoder, kind)} */
 } Output;
 
-/* Return whether the field at `place` is plain, given the entry of its model in the table of known classes. */
-static inline int is_plain_field(PyObject *known, Py_ssize_t place) {
-    return PyBytes_AS_STRING(PyTuple_GET_ITEM(known, 4))[place];
+/* The classes that a field may hold. rpcfw/_core/codec/common/packing.py has the same numbers. */
+enum { KIND_STR = 1, KIND_INT = 2, KIND_FLOAT = 4, KIND_BOOL = 8, KIND_LIST = 16, KIND_DICT = 32, KIND_RECORD = 64, KIND_ANY = INT32_MAX };
+
+/* Return the kinds of the field at `place`, given the entry of its class in the table of known classes. */
+static inline int kinds_of_field(PyObject *known, Py_ssize_t place) {
+    PyObject *kinds = PyTuple_GET_ITEM(known, 4);
+    int found = KIND_ANY;
+    if (PyBytes_GET_SIZE(kinds) > 0) memcpy(&found, PyBytes_AS_STRING(kinds) + (size_t)place * sizeof found, sizeof found);
+    return found;
 }
 
 /* Write `head`, then `number` in `width` bytes, and leave room for `more` bytes. */
@@ -67,7 +72,7 @@ static inline int has_name(PyObject *set, PyObject *name) {
     return PySet_Contains(set, name);
 }
 
-static int put_value(Output *out, PyObject *value, int is_plain, int depth);
+static int put_value(Output *out, PyObject *value, int kinds, int depth);
 
 /* Write a scalar, such as a datetime, with the encoder of its class. */
 static int put_encoded(Output *out, PyObject *encode, PyObject *value) {
@@ -82,10 +87,11 @@ static int put_encoded(Output *out, PyObject *encode, PyObject *value) {
     return fits;
 }
 
-static int put_model(Output *out, PyObject *model, int depth) {
+static int put_model(Output *out, PyObject *model, int kinds, int depth) {
     PyObject *name, *value, *known = PyDict_GetItemWithError(out->known, (PyObject *)Py_TYPE(model));
-    if (known != NULL && !PyTuple_Check(known)) return put_encoded(out, known, model);
-    if (known == NULL || PyTuple_GET_ITEM(known, 2) != Py_True) return 0;
+    if (known != NULL && PyTuple_GET_SIZE(known) == 2)
+        return kinds & PyLong_AsLong(PyTuple_GET_ITEM(known, 1)) && put_encoded(out, PyTuple_GET_ITEM(known, 0), model);
+    if (known == NULL || !(kinds & KIND_RECORD) || PyTuple_GET_ITEM(known, 2) != Py_True) return 0;
     PyObject *names = PyTuple_GET_ITEM(known, 0), *fields = PyObject_GenericGetDict(model, NULL);
     int is_dataclass = PyTuple_GET_ITEM(known, 1) == Py_None; /* it has no unset fields to mark */
     PyObject *given = fields == NULL || is_dataclass ? NULL : PyObject_GenericGetAttr(model, fields_set_name);
@@ -95,37 +101,37 @@ static int put_model(Output *out, PyObject *model, int depth) {
     for (Py_ssize_t i = 0; fits && i < count; i++) {
         int is_set = is_dataclass ? 1 : has_name(given, PyTuple_GET_ITEM(names, i));
         fits = is_set >= 0 && PyDict_Next(fields, &at, &name, &value) && name == PyTuple_GET_ITEM(names, i) &&
-               put_text(out, name, !is_set) && put_value(out, value, out->checks_plain && is_plain_field(known, i), depth);
+               put_text(out, name, !is_set) && put_value(out, value, kinds_of_field(known, i), depth);
     }
     Py_XDECREF(given);
     Py_XDECREF(fields);
     return fits;
 }
 
-static int put_dict(Output *out, PyObject *dict, int is_plain, int depth) {
+static int put_dict(Output *out, PyObject *dict, int kinds, int depth) {
     PyObject *key, *value;
     Py_ssize_t at = 0, count = PyDict_GET_SIZE(dict);
     int fits = put_size(out, 0x80, 0xDE, (uint64_t)count);
     for (Py_ssize_t i = 0; fits && i < count; i++)
         fits = PyDict_Next(dict, &at, &key, &value) && PyUnicode_CheckExact(key) && put_text(out, key, 0) &&
-               put_value(out, value, is_plain, depth);
+               put_value(out, value, kinds, depth);
     return fits;
 }
 
-static int put_list(Output *out, PyObject *list, int is_plain, int depth) {
+static int put_list(Output *out, PyObject *list, int kinds, int depth) {
     Py_ssize_t count = PyList_GET_SIZE(list);
     int fits = put_size(out, 0x90, 0xDC, (uint64_t)count);
     for (Py_ssize_t i = 0; fits && i < count; i++)
-        fits = PyList_GET_SIZE(list) == count && put_value(out, PyList_GET_ITEM(list, i), is_plain, depth);
+        fits = PyList_GET_SIZE(list) == count && put_value(out, PyList_GET_ITEM(list, i), kinds, depth);
     return fits;
 }
 
-static int put_value(Output *out, PyObject *value, int is_plain, int depth) {
-    if (PyUnicode_CheckExact(value)) return put_text(out, value, 0);
+static int put_value(Output *out, PyObject *value, int kinds, int depth) {
+    if (PyUnicode_CheckExact(value)) return kinds & KIND_STR && put_text(out, value, 0);
     if (PyLong_CheckExact(value)) {
         int overflow;
         long long number = PyLong_AsLongLongAndOverflow(value, &overflow);
-        if (overflow) return 0;
+        if (overflow || !(kinds & KIND_INT)) return 0;
         if (number >= -32 && number < 128) return put(out, (unsigned)number, 0, 0, 0);
         uint64_t bits = number < 0 ? ~(uint64_t)number << 1 : (uint64_t)number;
         unsigned form = bits <= UINT8_MAX ? 0 : bits <= UINT16_MAX ? 1 : bits <= UINT32_MAX ? 2 : 3;
@@ -135,39 +141,41 @@ static int put_value(Output *out, PyObject *value, int is_plain, int depth) {
         double number = PyFloat_AS_DOUBLE(value);
         uint64_t bits;
         memcpy(&bits, &number, 8);
-        return put(out, 0xCB, bits, 8, 0);
+        return kinds & KIND_FLOAT && put(out, 0xCB, bits, 8, 0);
     }
-    if (value == Py_None || PyBool_Check(value)) return put(out, value == Py_None ? 0xC0 : 0xC2 + (value == Py_True), 0, 0, 0);
+    if (value == Py_None) return put(out, 0xC0, 0, 0, 0);
+    if (PyBool_Check(value)) return kinds & KIND_BOOL && put(out, 0xC2 + (value == Py_True), 0, 0, 0);
     if (depth > 16) return 0;
     Py_INCREF(value); /* a finalizer may change the containing object */
-    int fits = PyList_CheckExact(value)   ? put_list(out, value, is_plain, depth + 1)
-               : PyDict_CheckExact(value) ? put_dict(out, value, is_plain, depth + 1)
-                                          : !is_plain && put_model(out, value, depth + 1);
+    int fits = PyList_CheckExact(value)   ? kinds & KIND_LIST && put_list(out, value, kinds, depth + 1)
+               : PyDict_CheckExact(value) ? kinds & KIND_DICT && put_dict(out, value, kinds, depth + 1)
+                                          : put_model(out, value, kinds, depth + 1);
     Py_DECREF(value);
     return fits;
 }
 
 /* Return the encoding of a value. Returns NULL without an exception if msgspec must encode it. */
-static PyObject *as_bytes(PyObject *value, PyObject *known, int checks_plain) {
-    Output out = {.known = known, .checks_plain = checks_plain};
-    PyObject *data = put_value(&out, value, 0, 0) ? PyBytes_FromStringAndSize(out.start, (Py_ssize_t)out.size) : NULL;
+static PyObject *as_bytes(PyObject *value, PyObject *known, int kinds) {
+    Output out = {.known = known};
+    PyObject *data = put_value(&out, value, kinds, 0) ? PyBytes_FromStringAndSize(out.start, (Py_ssize_t)out.size) : NULL;
     PyMem_Free(out.start);
     if (data == NULL && PyErr_ExceptionMatches(PyExc_Exception)) PyErr_Clear();
     return data;
 }
 
 /* Like `as_bytes`, but return a `msgspec.Raw`. */
-static PyObject *as_raw(PyObject *model, PyObject *known, PyObject *raw, PyObject *plain) {
-    PyObject *data = as_bytes(model, known, plain != Py_None);
+static PyObject *as_raw(PyObject *model, PyObject *known, PyObject *raw) {
+    PyObject *data = as_bytes(model, known, KIND_ANY);
     if (data != NULL) Py_SETREF(data, PyObject_CallOneArg(raw, data));
     return data;
 }
 
-/* Encode a value whose plain fields hold no records, and call `otherwise` for any other. Takes (known, otherwise, value). */
+/* Encode a value whose parts have their declared kinds, and call `otherwise` for any other. Takes (known, kinds,
+   otherwise, value). */
 static PyObject *encode_simple(PyObject *module, PyObject *const *given, Py_ssize_t count) {
-    if (count != 3 || !PyDict_Check(given[0])) return PyErr_Format(PyExc_TypeError, "an encoder takes one value");
-    PyObject *data = as_bytes(given[2], given[0], 1);
-    return data != NULL || PyErr_Occurred() ? data : PyObject_CallOneArg(given[1], given[2]);
+    if (count != 4 || !PyDict_Check(given[0])) return PyErr_Format(PyExc_TypeError, "an encoder takes one value");
+    PyObject *data = as_bytes(given[3], given[0], (int)PyLong_AsLong(given[1]));
+    return data != NULL || PyErr_Occurred() ? data : PyObject_CallOneArg(given[2], given[3]);
 }
 
 /* Encode a `bytes` object, and call `otherwise` for any other value. Takes (otherwise, value). */
