@@ -35,6 +35,7 @@ class Patch(BaseModel):
     key: str | uuid.UUID | MISSING = MISSING
     site: pydantic.HttpUrl | MISSING = MISSING
     note: Annotated[str, pydantic.PlainSerializer(str.lower)] | MISSING = MISSING
+    billing: Address | MISSING = Field(MISSING, exclude=True)
 
 
 @dataclasses.dataclass
@@ -61,6 +62,12 @@ PATCHES = [
 async def test_missing_differs_from_none_and_from_empty_values(declared, value):
     for route, received in (await echoes(declared, value)).items():
         assert received == value, route
+
+
+async def test_a_field_can_be_set_to_missing():
+    value = Patch(**dict.fromkeys(Patch.model_fields, MISSING))
+    for route, received in (await echoes(Patch, value)).items():
+        assert received.model_dump() == {}, route
 
 
 async def test_a_missing_field_stays_unset():

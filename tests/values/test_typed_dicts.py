@@ -14,9 +14,11 @@ from pydantic import BaseModel
 from typing_extensions import TypedDict
 
 import rpcfw
+from rpcfw._core.codec import plan_of
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.raft.services.state_machine import ServiceMachine
+from rpcfw.testing.memory import in_memory
 from tests.values.echoes import echo_of, echoes
 
 
@@ -84,6 +86,23 @@ async def test_extra_items_arrive_in_the_json_of_a_model():
     ):
         response = await web.post("/tests.Jobs/labels_of", json={"job": {"labels": labels}})
     assert response.json() == labels
+
+
+@pytest.mark.parametrize("make", [Job, dict])
+async def test_extra_items_arrive_in_a_model_and_in_its_stored_copy(make):
+    labels = {"app": "shop", "team": "tea"}
+    async with in_memory(Jobs()) as client:
+        assert await client.stub(Jobs).labels_of(make(labels=labels)) == labels
+    stored = plan_of(Job, stored=True)
+    assert stored.decode(stored.encode(make(labels=labels))).labels == labels
+
+
+@pytest.mark.parametrize("declared", [Labels | dict[str, int], pydantic.SkipValidation[Labels]])
+def test_extra_items_arrive_in_a_field_that_is_converted_before_its_model(declared):
+    model = pydantic.create_model("Job", labels=declared)
+    value = model(labels={"app": "shop", "team": "tea"})
+    stored = plan_of(model, stored=True)
+    assert stored.decode(stored.encode(value)) == value
 
 
 def test_extra_items_survive_a_snapshot():

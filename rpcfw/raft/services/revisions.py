@@ -12,7 +12,7 @@ from collections.abc import Container, Mapping, Set, ValuesView
 from rpcfw._core.codec.plan import reducer_for
 from rpcfw._core.codec.send.numbers import NUMBER_CLASSES
 from rpcfw._core.tree import Anything, Node, Reach, Record, node_of
-from rpcfw._core.tree.traits import has_excluded_fields
+from rpcfw._core.tree.traits import has_excluded_fields, has_extra_items
 from rpcfw.raft.services.ledger import UNKNOWN
 
 REVISED = ":r"
@@ -27,8 +27,11 @@ def encoding_revision(declared: object) -> str:
 
     If the encoding of a type changes, return a new suffix for it.
     """
+    node = node_of(declared)
+    if node.holds(has_extra_items):  # stored checksums without this suffix do not cover the further keys
+        return " encoding 3"
     # Stored checksums without this suffix may or may not cover excluded fields, so they cannot be compared.
-    return " encoding 2" if node_of(declared).holds(_may_exclude_fields) else ""
+    return " encoding 2" if node.holds(_may_exclude_fields) else ""
 
 
 def _may_exclude_fields(node: Node) -> bool:

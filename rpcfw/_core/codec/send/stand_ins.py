@@ -25,7 +25,7 @@ from rpcfw._core.tree import Custom, Model, PydanticClass, Reach, Record, node_o
 from rpcfw._core.tree.built_ins import SCALARS
 from rpcfw._core.tree.classes import has_validators, is_secret_class, reads_input
 from rpcfw._core.tree.model_fields import mode_of_encoded
-from rpcfw._core.tree.traits import has_validator_note, is_encoded, is_table
+from rpcfw._core.tree.traits import has_extra_items, has_validator_note, is_encoded, is_table
 
 ABSENT = object()
 _revealing = ContextVar("rpcfw_revealing", default=False)
@@ -73,6 +73,8 @@ def given_fields(node: Record, value: object) -> dict[str, object]:
         return {field.attribute: item for field, item in zip(node.fields, value[len(head) :], strict=False)}
     if isinstance(value, Mapping):
         given = _entries(node, value)
+        if len(given) < len(value) and has_extra_items(node):  # a result cannot have this type
+            return dict(value)
         if shape.closed and node.class_kind == "struct" and in_request():
             _reject_unknown_keys(node, value)
         # A mapping may lack all declared fields if it is empty, if its keys become extra fields, or if it only has a
