@@ -3,8 +3,6 @@
 An editable installation compiles the core only once, and ``git pull`` may change its sources.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -3,8 +3,6 @@
 The environment in FOLDER gets a regular installation of the project in SOURCE, and the clients of the workloads.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

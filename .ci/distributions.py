@@ -1,7 +1,5 @@
 """Build the sdist and both wheels in dist/, and check their contents."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

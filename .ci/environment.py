@@ -4,8 +4,6 @@ The script installs rpcfw in editable mode with an extra from pyproject.toml (``
 compiled core and compiles bytecode. It skips the steps that are up to date.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

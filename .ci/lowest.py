@@ -4,8 +4,6 @@ The library's dependencies and those of the extras ``all`` and ``cli`` are pinne
 .venv-lowest. Test tools and indirect dependencies get the newest versions that these pins allow.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import re
 import sys

@@ -4,8 +4,6 @@ rpcfw reads private attributes of both libraries, so it must learn of a change b
 them in .venv-newest, even if another package there limits their versions.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import sys
 

@@ -4,8 +4,6 @@ The servers come from conda-forge and Debian unstable. They are installed once i
 The run fails if the tests never start one of them, or start another copy, such as the system's.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import re

@@ -4,8 +4,6 @@ It needs Go, a JDK and Maven. As root on Debian, it installs the other programs,
 missing program and fails before it builds anything.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -5,8 +5,6 @@ npm, PyPI and conda-forge, and gRPC's interop tests, do not need root. They are 
 tests/tools.py finds them. If ``NO_SYSTEM_PACKAGES`` is set, no system package is installed, even as root.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

@@ -4,8 +4,6 @@ Without ``--``, the script only shows the interpreters. It looks on PATH and in 
 installed, a missing version comes from conda-forge.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -5,8 +5,6 @@ examples and the benchmarks, and a page for each lesson and each other source fi
 to. Links are written to work in the repository, so those that leave docs/ are adjusted here.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Container

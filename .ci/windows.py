@@ -4,8 +4,6 @@ A Windows client calls a Linux server and the reverse, and then pytest runs on W
 binutils and micromamba. As root on Debian, it installs Wine if that is missing. Everything else is in `FOLDER`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

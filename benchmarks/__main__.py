@@ -6,8 +6,6 @@ ratios.
 `make bench` installs the Python packages and runs it. It takes about 25 minutes on two cores, and less with --quick.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import datetime

@@ -1,7 +1,5 @@
 """The performance goals, each with its target and the measured ratio within one run."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable
 from statistics import median

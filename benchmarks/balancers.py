@@ -7,8 +7,6 @@ table is the same each time.
     python -m benchmarks.balancers [--calls 20000] [--slow 10] [--seed 1] [--json FILE] [--cost]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import dataclasses

@@ -1,7 +1,5 @@
 """The list of subjects. Those in `benchmarks.peers` are found by their files, since each needs packages of its own."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import re

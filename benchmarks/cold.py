@@ -1,7 +1,5 @@
 """Measuring fresh interpreters: the time of an import, the time until a new server answers, and its memory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

@@ -3,8 +3,6 @@
 So the runs may come from two machines, or from one that was busier the second time.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import statistics
 

@@ -1,7 +1,5 @@
 """The calls whose instructions are counted. Each is a server and a load of 64 concurrent calls."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -6,8 +6,6 @@ The subjects of a table take turns, and ratios are computed within a round. To a
 `COMPARISONS`. The exit status is 1 if a target is missed, and 2 if a subject fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

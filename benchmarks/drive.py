@@ -2,8 +2,6 @@
 constant rate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import gc

@@ -5,8 +5,6 @@ The background is transparent, and all colors are readable on white and on black
     python -m benchmarks.figures FILE.json FOLDER
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import importlib

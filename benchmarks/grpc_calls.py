@@ -7,8 +7,6 @@ protobuf messages would skip the conversion to and from Python objects that rpcf
 # grpcio and the generated modules have no type hints.
 # mypy: disable-error-code="import-untyped, misc"
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """A minimal HTTP/1.1 client, because a full one is too slow to keep a fast server busy."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Opening thousands of connections, using each once and leaving them idle, to measure the memory of the server."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -6,8 +6,6 @@ Unlike times, counts hardly depend on other programs. They include C code, but n
 system. The exit status is 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import dataclasses

@@ -5,8 +5,6 @@ because a full HTTP client is too slow to keep them busy, and a server that slee
 up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

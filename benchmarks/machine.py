@@ -1,7 +1,5 @@
 """Describing the machine and the software."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import platform

@@ -6,8 +6,6 @@ The subjects of a comparison alternate, and are compared within a round. The exi
 and 2 if a subject fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

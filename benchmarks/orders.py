@@ -1,7 +1,5 @@
 """The call that is measured: an order of five items, some 230 bytes on the wire, as dataclasses."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Protocol
 

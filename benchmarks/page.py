@@ -3,8 +3,6 @@
 python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmarks.md
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import re

@@ -1,7 +1,5 @@
 """The plan of a run: what is measured, in which order and for how long."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Sequence
 

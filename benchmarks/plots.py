@@ -9,8 +9,6 @@ and on black. To draw them again after a new run:
     python -m benchmarks.plots
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Callable, Mapping, Sequence

@@ -2,8 +2,6 @@
 children.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import dataclasses

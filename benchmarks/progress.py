@@ -1,7 +1,5 @@
 """The progress of a run on standard error: a bar with the remaining time, or a line at intervals."""
 
-from __future__ import annotations
-
 import sys
 import time
 from types import TracebackType

@@ -3,8 +3,6 @@
 Some servers and clients write once for each message, others join the messages of one turn of the loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections import deque

@@ -3,8 +3,6 @@
 python -m benchmarks.report FILE.json [--markdown]
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ A ratio is computed for each round, with the reference of the same round, and th
 matter if the machine is faster in one round than in another.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import statistics

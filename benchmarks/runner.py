@@ -2,8 +2,6 @@
 subjects before the next round begins.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import signal
 import tempfile

@@ -5,8 +5,6 @@
 The scripts alternate, and ratios are computed within a round. The exit status is 2 if a script fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

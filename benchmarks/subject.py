@@ -9,8 +9,6 @@ MODULE is a module below `benchmarks`. It defines one `SUBJECT`, as ``peers.grpc
 `SUBJECTS`, of which ``ours.orders:tls`` names one.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import dataclasses

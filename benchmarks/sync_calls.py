@@ -1,7 +1,5 @@
 """The plain call with code that runs in the server's thread pool, as subjects for `benchmarks.cpu_time`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import rpcfw

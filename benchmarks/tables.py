@@ -1,7 +1,5 @@
 """Tables as text: aligned for a terminal, or Markdown."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Run a server process and its background tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """Embed recorded data in a self-contained HTML page."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Run a program whose stdout may be closed early, for example by `head`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Other servers should listen on port 0 and report the port they were assigned.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Server processes that a demo can start, pause, kill and restart. They all exit with the demo."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

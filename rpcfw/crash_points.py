@@ -3,8 +3,6 @@
 The hooks are implemented by `rpcfw.testing` and do nothing outside a simulation.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Any
 

@@ -4,8 +4,6 @@ The codes match gRPC's (google.rpc.Code), so they are familiar to operators and 
 are serialized by the connection, not in this module.
 """
 
-from __future__ import annotations
-
 import copyreg
 import dataclasses
 import enum

@@ -3,8 +3,6 @@
 To send a file, return `read_file` from a method. To save a received stream, pass it to `write_file`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

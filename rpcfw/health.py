@@ -5,8 +5,6 @@ service, `check` raises NOT_FOUND, while `watch` sends SERVICE_UNKNOWN and stays
 later.
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import enum

@@ -1,9 +1,12 @@
 """Programs that must behave alike on every version of Python, although the standard library differs."""
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
+import importlib
 import inspect
+import pkgutil
 import typing
 
 import httpx
@@ -174,3 +177,25 @@ def test_the_type_hints_of_a_generic_class_can_be_read(cls):
 @pytest.mark.parametrize("text", ["+/8=", "+/8", "-_8=", "-_8", "+/\r\n8=\n"])
 def test_both_alphabets_of_base64_are_read_without_a_warning(text):
     assert reader_of(BytesValue.DESCRIPTOR, True)(text) == {"value": b"\xfb\xff"}
+
+
+def public_callables():
+    modules = [each.name for each in pkgutil.walk_packages(rpcfw.__path__, "rpcfw.") if "._" not in each.name]
+    for module in map(importlib.import_module, ["rpcfw", *modules]):
+        for name in getattr(module, "__all__", [each for each in vars(module) if not each.startswith("_")]):
+            value = getattr(module, name)
+            if not getattr(value, "__module__", "").startswith("rpcfw"):
+                continue
+            yield value
+            if inspect.isclass(value):
+                members = [member for key, member in vars(value).items() if not key.startswith("_")]
+                yield from (getattr(member, "fget", member) for member in members)
+
+
+def test_every_public_signature_can_be_read():
+    """`inspect.signature` evaluates annotations, which fails for a name that is only imported for type checkers."""
+    readable = []
+    for each in filter(callable, public_callables()):
+        with contextlib.suppress(ValueError):  # an exception class or an enum may have no signature
+            readable.append(inspect.signature(each))
+    assert inspect.signature(rpcfw.connect) in readable

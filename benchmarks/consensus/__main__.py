@@ -9,8 +9,6 @@ A write is complete when a majority has it, with `rpcfw.raft` on disk. Each roun
 round begins. The table shows medians.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

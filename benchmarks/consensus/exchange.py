@@ -1,7 +1,5 @@
 """Communication between the measuring process and the ones that it starts: lines of JSON."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

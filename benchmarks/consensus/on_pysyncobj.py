@@ -7,8 +7,6 @@ A server uses the first address. The client is a node without a vote, which is h
 default a leader sends entries every 100 ms, or when it has received something; with --tuned every 2 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

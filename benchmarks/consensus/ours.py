@@ -6,8 +6,6 @@
 A server uses the first address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -3,8 +3,6 @@
 It creates its own network namespaces, so it needs Linux, root, /dev/net/tun, nsenter and a C compiler.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import itertools

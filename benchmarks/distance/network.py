@@ -1,7 +1,5 @@
 """Runs programs on two hosts, each in a new network namespace, which `delayline.c` connects."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

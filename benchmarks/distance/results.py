@@ -1,7 +1,5 @@
 """The figures of a run, their ratios to grpcio, and their table."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

@@ -1,7 +1,5 @@
 """The service of the benchmark, with servers and clients for rpcfw and grpcio. As a program, this is the server."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import AsyncIterable, AsyncIterator

@@ -1,7 +1,5 @@
 """The workloads of the benchmark. As a program, this is the client, which prints a line of JSON for each sample."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -7,8 +7,6 @@ To measure another checkout of rpcfw, put it first in PYTHONPATH. The exit statu
 server fails or returns a wrong answer.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """Runs a FastAPI application in uvicorn, with httptools and without an access log."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The rows of the table: which call is made, which subjects are compared, and the goal for their ratio."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import Collection

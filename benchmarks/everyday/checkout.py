@@ -1,7 +1,5 @@
 """Selects the checkout of rpcfw that the servers and clients import."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

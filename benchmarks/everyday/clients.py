@@ -1,7 +1,5 @@
 """The HTTP and gRPC clients. rpcfw and its peer receive the same requests from the same client."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """The service in FastAPI with a session, a timing middleware and a JWT, in the forms that its tutorial teaches."""
 
-from __future__ import annotations
-
 import collections
 import functools
 import time

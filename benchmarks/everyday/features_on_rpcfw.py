@@ -4,8 +4,6 @@ The servers share a process, so that a call and its baseline also share their me
 Each service here has the name of `on_rpcfw.Orders` and some of its methods, so that the same clients can call it.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import functools

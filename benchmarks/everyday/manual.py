@@ -1,7 +1,5 @@
 """Writes the picture's caption into the manual, and the rows that the picture omits into benchmarks/README.md."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Nested messages and maps are filled in place, as in protobuf's tutorial. Passing them to a constructor is slower.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterable
 from datetime import UTC

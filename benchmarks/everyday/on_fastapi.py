@@ -1,7 +1,5 @@
 """The service in FastAPI. Each route declares its result, so that pydantic writes the JSON."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import AsyncIterator
 from typing import Annotated, Any

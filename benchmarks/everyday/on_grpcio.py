@@ -1,7 +1,5 @@
 """The service in grpcio, with its asyncio API and generated classes."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

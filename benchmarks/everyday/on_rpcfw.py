@@ -1,7 +1,5 @@
 """The service in rpcfw, with default settings and one server for each protocol. It uses only the public API."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import AsyncIterator

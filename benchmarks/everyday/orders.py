@@ -1,7 +1,5 @@
 """The source data of every server: the same orders as models, dataclasses, SQLAlchemy rows and dicts."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Draws the chart for the manual: a panel of ratios for each protocol, on a transparent background."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from statistics import median

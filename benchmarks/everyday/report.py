@@ -1,7 +1,5 @@
 """A measurement as tables and as a JSON document."""
 
-from __future__ import annotations
-
 from statistics import median
 
 from benchmarks import machine

@@ -1,7 +1,5 @@
 """Measures rows in interleaved rounds, with a server process and a client process for each subject."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import tempfile

@@ -1,7 +1,5 @@
 """Runs a server and its client as a benchmark subject, and checks the server's answers."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable

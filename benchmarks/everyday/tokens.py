@@ -1,7 +1,5 @@
 """The JSON Web Token that the clients send, and the settings with which both frameworks verify it."""
 
-from __future__ import annotations
-
 import time
 
 import jwt

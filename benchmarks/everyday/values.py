@@ -1,7 +1,5 @@
 """Results without models, such as query rows and lists of numbers."""
 
-from __future__ import annotations
-
 import collections
 import enum
 from typing import Any, NamedTuple

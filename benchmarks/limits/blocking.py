@@ -1,7 +1,5 @@
 """Payloads of 1 MiB over blocking sockets, without an event loop, into memory that exists already."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

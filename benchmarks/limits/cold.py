@@ -1,7 +1,5 @@
 """The start time of bare uvloop."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

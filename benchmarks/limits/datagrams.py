@@ -1,7 +1,5 @@
 """Datagrams over bare uvloop, sent in bursts. Each burst is confirmed by one datagram, so that no buffer overflows."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

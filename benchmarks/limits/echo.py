@@ -1,7 +1,5 @@
 """Messages of fixed sizes over bare uvloop: calls with await, calls with callbacks, and joined writes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

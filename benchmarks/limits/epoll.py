@@ -3,8 +3,6 @@
 They are compiled when needed, in about 0.2 s.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """Streams over bare uvloop: each item is a frame with header and body, and writes are joined."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import struct

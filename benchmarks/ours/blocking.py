@@ -1,7 +1,5 @@
 """rpcfw's client for synchronous code."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """rpcfw's client for synchronous code, with uvloop in its background thread."""
 
-from __future__ import annotations
-
 import uvloop
 
 from benchmarks.ours.blocking import Blocking

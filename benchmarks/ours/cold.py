@@ -1,7 +1,5 @@
 """The start time of rpcfw, and the memory of a small server."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The same call with all features that a careful user enables, to measure their total cost."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import Any
 

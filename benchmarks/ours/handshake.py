@@ -1,7 +1,5 @@
 """A minimal connection that makes one call, so that a client process can hold thousands of them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

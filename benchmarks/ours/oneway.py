@@ -3,8 +3,6 @@
 After each burst, the number that arrived is requested over TCP.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import uvloop

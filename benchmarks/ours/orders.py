@@ -1,7 +1,5 @@
 """rpcfw in its usual configuration, and variants with another kind of message, transport or event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """A server with the adaptive limit of docs/cluster/overload.md, under three times the load that it can handle."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable

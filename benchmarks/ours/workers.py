@@ -4,8 +4,6 @@ The handler computes, so that the client needs little of the cores that it share
 handler, the client costs more than the server, and would limit the rate.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import subprocess

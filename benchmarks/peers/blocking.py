@@ -4,8 +4,6 @@ asyncio.
 Frameworks differ in how they keep calls in flight. By default there is a thread for each.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """The data that all frameworks send: plain fields, from which each builds its own objects."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from benchmarks.subject import LARGE_BYTES

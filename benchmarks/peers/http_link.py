@@ -3,8 +3,6 @@
 Bodies are JSON, and streams have a line of JSON per item.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Frameworks with an asyncio client: its connections, and how each task runs over them."""
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import contextlib

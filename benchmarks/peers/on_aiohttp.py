@@ -1,7 +1,5 @@
 """aiohttp, as server and client, with plain dicts that orjson writes and reads."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Connect for Python under pyvoy, which is Envoy with an embedded Python. The client is Connect's own, over pyqwest."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -1,7 +1,5 @@
 """FastAPI with pydantic models, under uvicorn with uvloop and httptools; the client is aiohttp's."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

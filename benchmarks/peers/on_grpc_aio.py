@@ -3,8 +3,6 @@
 # grpcio and the generated modules have no type hints.
 # mypy: disable-error-code="import-untyped, misc, no-any-return"
 
-from __future__ import annotations
-
 import importlib
 import os
 from collections.abc import AsyncIterator

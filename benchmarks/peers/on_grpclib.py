@@ -1,7 +1,5 @@
 """grpclib: gRPC in Python, over h2, on uvloop."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import AsyncIterator

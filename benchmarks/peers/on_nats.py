@@ -3,8 +3,6 @@
 It sends bytes only, so an order is msgpack.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

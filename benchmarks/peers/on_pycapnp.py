@@ -1,7 +1,5 @@
 """pycapnp: Cap'n Proto's C++ library under Python, on asyncio with uvloop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Coroutine

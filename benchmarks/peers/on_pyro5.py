@@ -1,7 +1,5 @@
 """Pyro5: remote objects that are called through proxies. Values are msgpack, so an order is a dict."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -2,8 +2,6 @@
 object the client would get a reference, with a call for each attribute.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import sys

@@ -3,8 +3,6 @@
 Its protocol is compiled by Cython.
 """
 
-from __future__ import annotations
-
 import pathlib
 import socket
 from collections.abc import Callable

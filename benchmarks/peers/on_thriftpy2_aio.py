@@ -1,7 +1,5 @@
 """The asyncio part of thriftpy2. It uses the schema of `on_thriftpy2`, with a protocol in pure Python."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Coroutine

@@ -1,7 +1,5 @@
 """zerorpc: msgpack over ZeroMQ, in greenlets; an order is a dict."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator

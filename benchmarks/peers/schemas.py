@@ -1,7 +1,5 @@
 """Compiling a .proto file when a benchmark starts, so that no generated code has to be committed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The messages of the JSON calls as msgspec Structs, the fastest type of Django-Bolt and BlackSheep."""
 
-from __future__ import annotations
-
 import msgspec
 
 from benchmarks.peers.contents import KEPT, order_fields

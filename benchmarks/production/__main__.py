@@ -5,8 +5,6 @@
 The subjects alternate. The exit status is 1 if the target is missed, and 2 if a subject fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """The production call in FastAPI, with pure ASGI middleware, uvicorn, and an aiohttp client."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The production call in grpc.aio, with interceptors, protobuf messages and its own round-robin policy."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

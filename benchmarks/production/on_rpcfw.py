@@ -1,7 +1,5 @@
 """The production call in rpcfw, with the built-in registry and default settings."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """The token verification and metrics that the other libraries need, because they do not include them."""
 
-from __future__ import annotations
-
 import collections
 import functools
 import time

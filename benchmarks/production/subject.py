@@ -1,7 +1,5 @@
 """Runs one library's production call as a benchmark subject."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager

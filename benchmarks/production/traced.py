@@ -1,7 +1,5 @@
 """The production call in rpcfw, with 1% of the calls traced on both sides."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from opentelemetry.sdk.trace import TracerProvider

@@ -1,7 +1,5 @@
 """The messages, credentials and settings that all subjects of the production call share."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -6,8 +6,6 @@ The libraries alternate, and ratios are computed within a round. The exit status
 a subject fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

@@ -4,8 +4,6 @@ A proxy makes one call at a time, so each call in flight has its own thread and 
 client runs a daemon.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

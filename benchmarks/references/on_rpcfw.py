@@ -1,7 +1,5 @@
 """References in rpcfw, with its default settings, one connection, and a task for each call in flight."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 

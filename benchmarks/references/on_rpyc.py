@@ -3,8 +3,6 @@
 The method is looked up only once. The client serves callbacks while it waits for its own call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Both comparisons run, unless the options select one. The exit status is 1 if a l
 calls, and 2 if the comparison could not run. Bursts that are only slower are listed, but do not fail the run.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import json

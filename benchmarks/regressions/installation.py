@@ -4,8 +4,6 @@ Both are built in the same way, from a copy of the sources. The candidate is ins
 gets the same versions of the dependencies, and is installed again only if those change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import os

@@ -1,7 +1,5 @@
 """The progress of a comparison: a bar on a terminal, and otherwise a line every minute."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

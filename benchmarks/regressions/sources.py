@@ -1,7 +1,5 @@
 """The source code of a side: a commit of this repository, or a folder with its uncommitted changes."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tomllib

@@ -1,7 +1,5 @@
 """The worker processes of the two sides: starting them in isolation from the checkout, and ending them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

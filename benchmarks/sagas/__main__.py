@@ -7,8 +7,6 @@ The configurations alternate, and ratios are computed within a round. The exit s
 is faster than rpcfw, and 2 if a run fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

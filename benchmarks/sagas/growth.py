@@ -1,7 +1,5 @@
 """Memory and table sizes during a long run of sagas, with aborts and outbox messages."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

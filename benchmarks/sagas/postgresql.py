@@ -1,7 +1,5 @@
 """A private PostgreSQL server in a temporary folder, which listens only on a Unix socket."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

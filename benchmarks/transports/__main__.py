@@ -5,8 +5,6 @@
 The rows take turns, and ratios are computed within a round. The exit status is 2 if a row fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

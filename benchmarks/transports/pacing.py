@@ -4,8 +4,6 @@ A sender that never waits overflows the server's UDP buffer, and its rate then i
 acknowledges handled calls over a separate connection, and only those count.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import cast

@@ -1,7 +1,5 @@
 """Draws the table as three panels of bars. It writes the SVG directly, so that no plotting library is required."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 
 from benchmarks.plots import BAD, FONT, GOOD, GREY

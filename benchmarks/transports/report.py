@@ -1,7 +1,5 @@
 """Summarizes the rounds of each transport as a row of the table."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The rows of the table. Each has one server process, which serves both rpcfw and the bare echo."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

@@ -4,8 +4,6 @@ Resolving ``Ids = list[int]`` yields ``list[int]`` and loses the alias, so the n
 source.
 """
 
-from __future__ import annotations
-
 import ast
 import types
 import typing

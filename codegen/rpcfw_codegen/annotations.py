@@ -4,8 +4,6 @@ Unions are written with ``|``, `typing` generics as their built-in equivalents, 
 `layout` handles line breaks and `names` chooses names.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import types
 import typing

@@ -4,8 +4,6 @@ Base classes such as `rpcfw.Stub` are referenced by name and not imported, so th
 client or the server.
 """
 
-from __future__ import annotations
-
 import collections.abc
 import dataclasses
 import inspect

@@ -4,8 +4,6 @@ A value is converted only if the resulting code evaluates to an equal value. Oth
 service definition at run time.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from typing import Any, NewType

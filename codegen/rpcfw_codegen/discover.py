@@ -4,8 +4,6 @@ An interface belongs to the module that defines it, not to modules that import i
 for modules that have no decorated classes other than dataclasses.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Formats docstrings for generated code, quoted, escaped and indented in `ruff format` style."""
 
-from __future__ import annotations
-
 import inspect
 
 

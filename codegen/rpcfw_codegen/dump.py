@@ -14,8 +14,6 @@ These implementations are not compared:
 - A class that implements a `Ref` interface without inheriting from it. There is no note unless it has an access rule.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

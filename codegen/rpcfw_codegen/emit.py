@@ -3,8 +3,6 @@
 The body is generated twice, because name conflicts can be resolved only once all names are known (see `names`).
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """The exception raised by the code generator."""
 
-from __future__ import annotations
-
 
 class CodegenError(Exception):
     """Raised when code generation fails, for example because a module cannot be imported.

@@ -1,7 +1,5 @@
 """Generates the content of all output files for `rpcfw gen`. The `files` module writes them to disk."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 Imports are followed to the defining module, because strict type checkers reject implicit re-exports.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import importlib

@@ -4,8 +4,6 @@ Source modules may import their own stubs, which can be missing or stale. Inside
 is replaced by modules that provide any attribute.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.abc
 import importlib.machinery

@@ -7,8 +7,6 @@ The rules are Black's: use one line if it fits, otherwise put the content on one
 per line with a trailing comma. Tuples skip the middle step. The tests compare the output with ruff's.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import unicodedata
 from collections.abc import Iterable, Sequence

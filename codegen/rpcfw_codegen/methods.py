@@ -4,8 +4,6 @@ A change is breaking if it certainly affects an existing caller, and a warning i
 that the schemas do not record.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

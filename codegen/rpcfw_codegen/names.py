@@ -5,8 +5,6 @@ the second pass uses the result. Imports are relative within the source's top-le
 the order of ruff's isort rules.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Generates a type guard, such as ``is_out_of_stock``, for each error that an interface declares."""
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A route's "sources" map each parameter to the part of the request that holds it.
 body" or "path parameter 1", which also appear in messages. `was` is an old route, and `now` is a new one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 `rpcfw._core.stored_types` has the rules. No data is at hand here, so every field is assumed to have stored values.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from types import ModuleType

@@ -15,8 +15,6 @@ These declarations are compared as constraints:
 A `Ref` is compared by service name. If a schema file does not record that name, class names are compared instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

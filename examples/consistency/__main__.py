@@ -1,7 +1,5 @@
 """Run lessons on consistency. Without a NAME, list the lessons."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import sys

@@ -5,8 +5,6 @@ stale data. Soft state means that copies change without user writes. Eventually 
 converge after the last write, and more frequent gossip makes that faster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

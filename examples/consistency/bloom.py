@@ -4,8 +4,6 @@ Based on Bloom, "Space/time trade-offs in hash coding with allowable errors" (19
 and Mitzenmacher, "Less hashing, same performance" (2006).
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterator

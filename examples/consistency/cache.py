@@ -10,8 +10,6 @@ purpose. There are two solutions:
 A related problem is the cache stampede, in which many callers miss the same product at once. They can share one query.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import rpcfw

@@ -9,8 +9,6 @@ AP uses gossip, as in Demers et al., "Epidemic algorithms for replicated databas
 never removed from a cart, so copies can be merged in any order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -7,8 +7,6 @@ had `seen`, and a replica holds it back until that version has arrived.
 The cost is that each write carries its dependencies, and one slow link delays writes made elsewhere.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import rpcfw

@@ -3,8 +3,6 @@
 The lag comes from the simulated network. Pass the latency from the primary to each replica to `start`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable

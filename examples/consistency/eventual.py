@@ -6,8 +6,6 @@ never recovers. To prevent this, the replica sends its version and receives all 
 The cost is that staleness is unbounded, and the primary must keep its writes for replicas that reconnect.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import rpcfw

@@ -1,7 +1,5 @@
 """The assertion that lessons use to check their results."""
 
-from __future__ import annotations
-
 
 class NotKept(Exception):
     """A run did not produce the result that its lesson describes."""

@@ -7,8 +7,6 @@ If that replica fails, the user moves to another one, which may be further behin
 version seen, as in `read_your_writes`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -7,8 +7,6 @@ may see the old one. To prevent this, a write returns its version, and the brows
 The cost is that an early read waits until the replica has caught up.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import rpcfw

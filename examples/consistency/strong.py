@@ -6,8 +6,6 @@ checker tests whether their history is linearizable, meaning that a single copy 
 The cost is that every read goes to the primary, however far away it is, and reads fail while it is unreachable.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import rpcfw

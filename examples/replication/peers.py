@@ -1,7 +1,5 @@
 """Connection options for calls between servers, tuned to detect failures and recoveries within about a second."""
 
-from __future__ import annotations
-
 import rpcfw
 
 ANSWER_S = 1.0

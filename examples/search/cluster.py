@@ -3,8 +3,6 @@
 Processes are always signalled by process ID, never by name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

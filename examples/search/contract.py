@@ -4,8 +4,6 @@ The stubs in `examples.search.stubs` are generated from this file. The search it
 `examples.search.index`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 Installed packages and caches are excluded. The standard library's own tests are included.
 """
 
-from __future__ import annotations
-
 import os
 import sysconfig
 import tokenize

@@ -3,8 +3,6 @@
 Each stage waits for an expected event instead of a fixed time. `WITHIN_S` is the timeout for each wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -7,8 +7,6 @@ the calls, `course` runs the scenario, `screen` draws the live table, `report` p
 `web_console` runs `rpcfw console` and `demo_http` calls the service with curl.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """The last part of the demo: serve the search service over HTTP and call it with curl."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

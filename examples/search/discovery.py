@@ -1,7 +1,5 @@
 """Select the demo's registry: multicast DNS if a test registration succeeds, otherwise the built-in registry."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -3,8 +3,6 @@
 Only the server names and process IDs come from the processes. Everything else comes from the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ Sources: Clarke, Cormack and Burkowski, "An algebra for structured text search" 
 Zaragoza, "The probabilistic relevance framework" (2009).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from array import array

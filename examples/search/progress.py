@@ -1,7 +1,5 @@
 """Progress bars for the demo. Nothing is written unless the output is a terminal."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping

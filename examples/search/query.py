@@ -3,8 +3,6 @@
 The index and the queries share the definitions of words and spellings in this module.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 This module only formats output. The data comes from `traffic` and `course`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The demo's live output: a table on a terminal, otherwise one line per event without escape sequences."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence

@@ -6,8 +6,6 @@
 A server builds its index, starts listening and only then registers, so it receives no calls before it is ready.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

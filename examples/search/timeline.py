@@ -1,7 +1,5 @@
 """A timestamped record of the demo's actions and the client's cluster events."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import enum

@@ -4,8 +4,6 @@ The caller retries interrupted streams itself, as an application would. These re
 rpcfw's automatic retries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """Fault injection middleware that makes a server fail or delay its calls. It is only for the demo."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 from typing import Any

@@ -1,7 +1,5 @@
 """Run `rpcfw console` next to the demo, and keep some traffic flowing after the scenario has ended."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

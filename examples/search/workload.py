@@ -3,8 +3,6 @@
 The `traffic` module sends the requests and collects the statistics.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Callable, Sequence

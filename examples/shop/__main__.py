@@ -1,7 +1,5 @@
 """Run the shop locally and take a guided tour: ``python -m examples.shop [--stay]``."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

@@ -1,7 +1,5 @@
 """User accounts: names, roles and password hashes. Passwords are never stored."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

@@ -1,7 +1,5 @@
 """The cart service. It gets prices from the catalog and charges orders through the payment service."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The catalog: products in SQLite."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path

@@ -5,8 +5,6 @@ automatically if a reply is lost. The catalog and the cart also have REST routes
 cart calls the payment service.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncIterator
 from typing import Annotated, Protocol

@@ -1,7 +1,5 @@
 """SQLite access for the services. The workers of a service share one file. Calls block, so run them in threads."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Settings, middleware and observers shared by all of the shop's servers and clients."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import os

@@ -1,7 +1,5 @@
 """Run the whole shop locally: a registry, three services with two workers each, and the web application."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import sys

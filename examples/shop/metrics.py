@@ -1,7 +1,5 @@
 """Read call statistics from the services' Prometheus endpoints."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Carts and orders in SQLite. An order never changes after it is placed."""
 
-from __future__ import annotations
-
 import uuid
 from pathlib import Path
 

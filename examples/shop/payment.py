@@ -1,7 +1,5 @@
 """The payment service. It charges each order exactly once, even though the simulated bank sometimes fails."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import rpcfw

@@ -1,7 +1,5 @@
 """A deterministic catalog of 20,000 sample products."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Run background processes, read their output and stop them reliably."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Print the results of the tour: its steps, a trace and some metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rich.console import Console

@@ -3,8 +3,6 @@
 If you already have an identity provider, use its tokens instead.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A scripted tour of the shop over HTTP. It simulates users, injects failures and checks each step."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

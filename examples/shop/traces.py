@@ -3,8 +3,6 @@
 In production, use a `BatchSpanProcessor` with an OTLP exporter instead.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -1,7 +1,5 @@
 """The web application: an HTTP gateway to the services that uses one client for its whole lifetime."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import uuid

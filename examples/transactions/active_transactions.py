@@ -1,7 +1,5 @@
 """A coordinator's unfinished transactions, with several schemes and the row locks that some of them need."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import rpcfw

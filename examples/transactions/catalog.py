@@ -1,7 +1,5 @@
 """Queries for table metadata: columns, keys, and anything that changes rows as a side effect."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -8,8 +8,6 @@ Each client that takes part needs the `enlist` middleware::
         await stock.reserve("tea", 2)
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """The coordinator and participant services and the transaction errors, shared by all schemes."""
 
-from __future__ import annotations
-
 from typing import Annotated, Protocol
 
 import msgspec

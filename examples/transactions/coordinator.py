@@ -3,8 +3,6 @@
 `active_transactions` logs the events, and `messenger` sends the resulting messages to the branches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Self

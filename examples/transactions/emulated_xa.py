@@ -3,8 +3,6 @@
 Prepared changes survive crashes, but only one transaction at a time can be prepared in each database.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

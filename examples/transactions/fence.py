@@ -4,8 +4,6 @@ A coordinator that was paused or partitioned may send old commands after it has 
 the same local transaction that applies the command, so neither a crash nor another process can intervene.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

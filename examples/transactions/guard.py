@@ -5,8 +5,6 @@ yet, there is nothing to undo, and it is rejected when it does arrive. Seata cal
 hanging, and dtm calls this table a barrier.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Collection

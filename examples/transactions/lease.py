@@ -5,8 +5,6 @@ clock. If the holder was only slow, both may briefly act as leader. The log and 
 later epoch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

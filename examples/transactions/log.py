@@ -3,8 +3,6 @@
 Only the most recently started coordinator may write. Each write checks the epoch in the same local transaction.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Sequence

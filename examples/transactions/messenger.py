@@ -3,8 +3,6 @@
 The messages are derived from the states in `active_transactions`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ Serve the participant alongside your own service::
     rpcfw.serve(stock, Participant(database, stock))
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -5,8 +5,6 @@ has been running since the transaction's first call, and the current leader. The
 participant that could not reach it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Literal, Protocol
 

@@ -4,8 +4,6 @@ Guard rows protect against duplicates. The coordinator and the broker list the t
 still resend. Any other duplicate would have to be delayed for longer than `keep_s`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

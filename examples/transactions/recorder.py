@@ -4,8 +4,6 @@ It queries the rows before and after each statement, in the same local transacti
 queries do not capture all its changes.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn

@@ -5,8 +5,6 @@ A commit applies them again, and an abort only deletes the record. The lock is h
 deferred update, or no-steal.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

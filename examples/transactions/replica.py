@@ -7,8 +7,6 @@
 Each time a replica is elected, it creates a new `Coordinator` that resumes from the shared log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

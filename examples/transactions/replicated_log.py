@@ -5,8 +5,6 @@ finished transactions are reduced to their outcome. States and events are stored
 different versions hold identical data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

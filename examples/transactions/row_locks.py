@@ -3,8 +3,6 @@
 A transaction acquires all requested rows at once, in request order. A request that would deadlock is rejected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The base class for transaction schemes: a method marker that implements both sides of a commit protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ If one of these cannot be determined, the statement is rejected with a suggested
 parsing is slower than execution. Requires ``pip install sqlglot``.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn

@@ -8,8 +8,6 @@ Based on Dale Skeen, "Nonblocking commit protocols" (1981). The protocol treats 
 network partition can produce two leaders that decide differently.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ An abort restores the rows, provided that they have not changed since. If anothe
 overwritten and an operator must intervene. Seata's AT mode keeps the same images in its undo log.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from itertools import zip_longest

@@ -3,8 +3,6 @@
 Commands get these options from the `asks_server` decorator. The connection is made in `rpcfw._cli.targets`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect

@@ -3,8 +3,6 @@
 The members of an untagged union can look alike, so only the whole value shows which of them the user may mean.
 """
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import enum

@@ -1,7 +1,5 @@
 """`rpcfw gen` and `rpcfw check`: run the code generator and print its results as text or JSON."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The applications turn off Typer's Rich layout, which truncates text that does not fit and loads slowly.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Any, NoReturn

@@ -1,7 +1,5 @@
 """Builds the example `rpcfw call` command and the addresses that `rpcfw run` prints at startup."""
 
-from __future__ import annotations
-
 import dataclasses
 import importlib.util
 import shlex

@@ -1,7 +1,5 @@
 """The `rpcfw` command with its subcommands. Their arguments and options are in `rpcfw._cli.commands`."""
 
-from __future__ import annotations
-
 import atexit
 import functools
 import gc

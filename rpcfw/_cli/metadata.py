@@ -4,8 +4,6 @@ Command lines are visible to other users on the host, so tokens can be read from
 left out of errors and suggested commands.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import shlex

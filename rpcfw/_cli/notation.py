@@ -3,8 +3,6 @@
 Used by `rpcfw describe` and by error messages that show a signature.
 """
 
-from __future__ import annotations
-
 import base64
 import shlex
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Results go to stdout and everything else to stderr. Exit codes are a public inte
 Untrusted text is sanitized for the terminal, but JSON values are preserved exactly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import enum

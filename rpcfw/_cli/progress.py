@@ -1,7 +1,5 @@
 """A progress line on stderr. It is updated in place in a terminal, and printed periodically otherwise."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

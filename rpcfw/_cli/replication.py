@@ -1,7 +1,5 @@
 """Creates the server for `rpcfw run --data`, which runs one member of a replicated service."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import sys

@@ -1,7 +1,5 @@
 """Compares traffic rules with the running servers, for the warnings of `rpcfw rules`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Generates example arguments that match a method's types, quoted for the shell."""
 
-from __future__ import annotations
-
 import json
 import math
 import shlex

@@ -3,8 +3,6 @@
 The files come from the templates below, where ``$Service`` is the name of the service class.
 """
 
-from __future__ import annotations
-
 import keyword
 import re
 import string

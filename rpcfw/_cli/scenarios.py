@@ -1,7 +1,5 @@
 """`rpcfw sim run`: runs a scenario with many seeds and prints a summary, or replays one seed with its timeline."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import shlex

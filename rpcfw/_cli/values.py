@@ -8,8 +8,6 @@ A value of an untagged union is sent with the name of its member if only one mem
 written the name. Otherwise, pydantic selects the member on the server, which also knows the validators.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import contextlib

@@ -5,8 +5,6 @@ asks both addresses for their instance IDs. It only sends a handshake and a ping
 Without both answers, the addresses may lead to the same server, so the call runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Only the stubs of a replicated class use this module, so other calls do no extra
 get their keys from the connection (`native/client/requests.py`).
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections.abc import Awaitable
 from typing import Any

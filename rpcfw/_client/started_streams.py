@@ -1,7 +1,5 @@
 """Lets a handler declare that its stream has started, and lets the caller wait for that."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable
 from typing import Any
 

@@ -3,8 +3,6 @@
 Source: gRPC, "Wait for Ready Semantics".
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 

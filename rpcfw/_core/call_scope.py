@@ -4,8 +4,6 @@
 method, or the rest of a generator after its `yield`. It typically commits or rolls back a transaction.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextvars import ContextVar

@@ -3,8 +3,6 @@
 The metadata keys are part of the wire protocol.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Container, Mapping

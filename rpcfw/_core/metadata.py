@@ -1,7 +1,5 @@
 """Encoding and decoding of metadata, the key-value pairs sent with a request or reply."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

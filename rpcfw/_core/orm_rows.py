@@ -4,8 +4,6 @@ A dependency may commit a session after the method has returned its rows. The co
 them so that they can no longer be read. `results` uses these functions to decide when to encode such a result.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple

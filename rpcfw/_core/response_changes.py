@@ -5,8 +5,6 @@ headers, so the changes are stored with the result. A `context` is the `ServerCo
 on the protocol.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextvars import ContextVar
 from typing import Any, Literal

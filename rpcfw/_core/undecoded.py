@@ -18,8 +18,6 @@ Some parsing still precedes authentication:
 # pyright: reportGeneralTypeIssues=false
 # Pyright does not know that msgspec lets a required keyword-only field follow the optional fields of a base.
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Lets a sync method read its client stream from a thread, and wakes that thread when the call ends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterable, Callable, Coroutine
 from concurrent.futures import Future

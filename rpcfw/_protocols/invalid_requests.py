@@ -1,7 +1,5 @@
 """Converts the error from decoding a request, or an item of its stream, to the error that the caller receives."""
 
-from __future__ import annotations
-
 import logging
 
 from rpcfw._core.codec import MessageError, MessageTooLarge

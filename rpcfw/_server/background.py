@@ -1,7 +1,5 @@
 """Background work that starts after a reply, and the shutdown notification for long-lived handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools

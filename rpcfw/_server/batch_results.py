@@ -24,8 +24,6 @@ If `copy.deepcopy` fails for an object, or a result is too deep, only its collec
 its messages are copied.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import enum

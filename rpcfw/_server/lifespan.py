@@ -3,8 +3,6 @@
 This is like ASGI's lifespan, but uses an ordinary async context manager. The module does not depend on the server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

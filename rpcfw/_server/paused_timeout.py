@@ -1,7 +1,5 @@
 """Keeps the wait for a worker out of the timeout of a one-way call, whose caller would not learn that it expired."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

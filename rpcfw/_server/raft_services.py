@@ -1,7 +1,5 @@
 """The parts of a Raft member that its server uses. `rpcfw.raft`, a higher layer, implements them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

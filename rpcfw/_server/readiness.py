@@ -1,7 +1,5 @@
 """Polls a server's readiness checks and records their results in its `Health`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

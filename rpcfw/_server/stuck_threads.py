@@ -1,7 +1,5 @@
 """Explains in the log why a server's threads hold up calls or the exit of the process."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from typing import Final

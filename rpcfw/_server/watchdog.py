@@ -4,8 +4,6 @@ A blocked loop answers no calls, heartbeats or health checks, so the method and 
 blocked. asyncio's own warning about slow callbacks only comes afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

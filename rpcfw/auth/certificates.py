@@ -1,7 +1,5 @@
 """An authenticator that identifies callers by their mutual TLS certificates."""
 
-from __future__ import annotations
-
 import math
 import ssl
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Parses the bearer token and the delegated user from call metadata, without verifying them."""
 
-from __future__ import annotations
-
 import base64
 import functools
 import hashlib

@@ -1,7 +1,5 @@
 """Downloads a JSON Web Key Set (RFC 7517), and finds its URL in the metadata of an issuer. Requires aiohttp."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

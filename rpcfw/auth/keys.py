@@ -3,8 +3,6 @@
 Each key is used only with compatible algorithms, regardless of the algorithm in the token's header.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import dataclasses

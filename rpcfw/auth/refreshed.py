@@ -1,7 +1,5 @@
 """Fetches tokens and keys with timeouts and retries. Concurrent calls share a single fetch."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

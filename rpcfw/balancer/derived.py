@@ -4,8 +4,6 @@ Load balancers use the identity of a node list as a cache key, so a router must 
 the nodes do not change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from rpcfw.balancer.policy import Node

@@ -1,7 +1,5 @@
 """Key functions, used by consistent hashing, sticky routing and canary routing to group related calls."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

@@ -5,8 +5,6 @@ measure itself. The reports are seconds old and identical for all clients, so al
 overload that node (Mitzenmacher, "How Useful Is Old Information?", 2000). Two random nodes are compared instead.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

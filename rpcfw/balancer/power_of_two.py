@@ -12,8 +12,6 @@ Between idle nodes that have no latency from the last `force_s` seconds, the bal
 more than 64 nodes, those shares are approximate.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

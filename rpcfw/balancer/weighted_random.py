@@ -1,7 +1,5 @@
 """Weighted random load balancing."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

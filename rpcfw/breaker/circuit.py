@@ -4,8 +4,6 @@ The states follow Nygard, "Release It!" (2007), chapter 5. The open period doubl
 "Exponential Backoff And Jitter", 2015). By default it grows from 5 to 300 seconds, as in Finagle's failure accrual.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import random

@@ -1,7 +1,5 @@
 """A circuit breaker that opens after consecutive failures, as in Finagle and TarsGo."""
 
-from __future__ import annotations
-
 import random
 
 from rpcfw.breaker.circuit import DEFAULT_RECOVERY, Circuit, Recovery

@@ -1,7 +1,5 @@
 """A circuit breaker based on the recent failure rate, as in Hystrix, Kitex and TarsGo."""
 
-from __future__ import annotations
-
 import random
 
 from rpcfw.breaker.circuit import DEFAULT_RECOVERY, Circuit, Recovery

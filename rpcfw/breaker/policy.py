@@ -1,7 +1,5 @@
 """The circuit breaker protocol. A breaker rejects calls to a failing node and allows a few probe calls."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Time-based and count-based sliding windows of call outcomes, used by circuit breakers."""
 
-from __future__ import annotations
-
 BUCKETS = 10
 
 

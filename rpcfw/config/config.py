@@ -5,8 +5,6 @@ starting process can fall back to a local copy of each source (see `copies.py`).
 etcd, and a *document* is the parsed content of one source.
 """
 
-# Do not add `from __future__ import annotations`, which hides a class's type parameters from `typing.get_type_hints`.
-
 import asyncio
 import contextlib
 import functools

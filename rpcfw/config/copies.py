@@ -6,8 +6,6 @@ Even without a `cache` folder, the workers of `rpcfw run` share a copy in a priv
 temporary folder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

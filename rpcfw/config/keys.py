@@ -9,8 +9,6 @@ If `AliasChoices` contains an `AliasPath`, use the same choice in every source. 
 choices do not override each other, and can fail validation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import difflib

@@ -1,7 +1,5 @@
 """Opens a configuration source from a path or URL. A store's module is only imported when it is used."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

@@ -7,8 +7,6 @@ If a nested `BaseSettings` class reads JSON from a file in its own `secrets_dir`
 the other settings too. rpcfw logs the cause and keeps the previous configuration. Restore the file's contents.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -3,8 +3,6 @@
 This module does no I/O. Its errors never quote a value, because any value may be a secret.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

@@ -1,7 +1,5 @@
 """Values of a document that record how they were written, because their meaning depends on the field's type."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Any

@@ -3,8 +3,6 @@
 As in YAML 1.2, `no`, `010` and `1:30` are strings. The settings class converts them to the type of their field.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -6,8 +6,6 @@ once in 10**8 heartbeats. The tail of the distribution is computed exactly, beca
 factor of ten at phi 8.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from statistics import NormalDist

@@ -1,7 +1,5 @@
 """The protocol for heartbeat-based failure detectors."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

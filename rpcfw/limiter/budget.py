@@ -4,8 +4,6 @@ Based on Finagle's RetryBudget and the retry throttling in gRPC proposal A6, exc
 server cost a token. The `Retry` middleware decides which errors to retry and when.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

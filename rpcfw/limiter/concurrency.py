@@ -4,8 +4,6 @@ This module performs no I/O and does not read the clock. Waiting calls are woken
 priority and then of arrival.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Estimates how long a call will take, based on recent calls to the same method."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

@@ -8,8 +8,6 @@ TCP BBR. Latency is tracked per method.
 The no-load latency is also called the baseline or floor, and the period with a lowered limit is a probe.
 """
 
-from __future__ import annotations
-
 import math
 
 INITIAL_LIMIT = 40

@@ -4,8 +4,6 @@ When CPU-bound handlers block the loop, new calls wait without being counted as 
 this kind of overload.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -4,8 +4,6 @@ The priority is sent as metadata, and `PropagatePriority` forwards it between se
 Google's "Site Reliability Engineering", chapter 21, "Handling Overload".
 """
 
-from __future__ import annotations
-
 import enum
 
 from rpcfw._core.call import Call

@@ -1,7 +1,5 @@
 """Helpers for rate and concurrency limiters, including the retryable error that they raise to reject a call."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

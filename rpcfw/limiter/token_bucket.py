@@ -4,8 +4,6 @@ Tokens are counted from the last time the bucket was full, so rounding errors do
 accumulate. ITU-T I.371 describes the same limit as the generic cell rate algorithm.
 """
 
-from __future__ import annotations
-
 import math
 
 _ROUNDING = 1e-9

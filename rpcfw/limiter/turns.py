@@ -7,8 +7,6 @@ a series of them counts as overload. During overload, calls that have waited too
 Based on Nichols and Jacobson, "Controlling Queue Delay" (2012), and Maurer, "Fail at Scale" (2015).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 

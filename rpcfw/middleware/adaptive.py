@@ -4,8 +4,6 @@ It uses two signals: latency relative to the no-load latency (see `limiter.gradi
 detects CPU-bound handlers, whose latency does not rise because they run one at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

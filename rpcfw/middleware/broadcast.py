@@ -4,8 +4,6 @@ The cluster makes the calls (see `CallRoute.every`), and this module combines th
 cluster strategy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Literal
 

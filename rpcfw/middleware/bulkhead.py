@@ -1,7 +1,5 @@
 """Per-service concurrency limits, which prevent one service from using all of a server's capacity."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

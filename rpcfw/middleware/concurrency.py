@@ -1,7 +1,5 @@
 """A fixed concurrency limit with an optional queue."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

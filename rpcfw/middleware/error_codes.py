@@ -1,7 +1,5 @@
 """The `ErrorCodes` middleware, which maps exception types to status codes."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Collection, Mapping

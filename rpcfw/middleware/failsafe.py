@@ -3,8 +3,6 @@
 The failure is logged. Use `Fallback` if the result depends on the arguments.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import AsyncIterator, Callable
 from typing import Any

@@ -4,8 +4,6 @@ Based on Dubbo's service degradation (`mock=fail:` and `mock=force:`). Use `Fail
 for all calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ This lowers latency but multiplies the load. `Hedge` is cheaper, because it dela
 forking cluster strategy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs concurrent attempts of one call. Used by `Hedge` and `Forking`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Callable

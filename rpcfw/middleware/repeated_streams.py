@@ -1,7 +1,5 @@
 """Retry support for streaming calls, which can be retried until the first item is read."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable
 from typing import Any, Protocol, Self

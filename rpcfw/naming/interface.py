@@ -4,8 +4,6 @@ Any rpcfw client can call it. The registry grants leases to servers and binds ea
 registries of Jini and Java RMI. These classes are part of the protocol, so their names and fields must not change.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncIterator
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Asks the registries which server holds a name, and merges their answers."""
 
-from __future__ import annotations
-
 import asyncio
 import difflib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Helpers that identify the calling client and validate its requests. They are shared by all registry servers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

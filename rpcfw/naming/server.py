@@ -5,8 +5,6 @@ after startup, it reports that its data may be incomplete, and clients keep the 
 modelled on Eureka's self-preservation mode.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence

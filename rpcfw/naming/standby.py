@@ -5,8 +5,6 @@ standby must not claim its name there until the registry has settled. Each `bind
 even have its own event loop, so this state belongs to the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections import OrderedDict

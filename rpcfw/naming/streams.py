@@ -8,8 +8,6 @@ A watcher asks for changes in its metadata, because a new parameter would break 
 `NameService`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

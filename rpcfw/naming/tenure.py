@@ -4,8 +4,6 @@ A registry reports a `rebind` at the next renewal, but only while it knows the l
 server may have taken the name unnoticed, so the process must not take it back by force.
 """
 
-from __future__ import annotations
-
 
 class Tenure:
     """The time for which each registry has certainly kept a name for this process. Times are on the loop's clock.

@@ -5,8 +5,6 @@ last known data is used until a reachable registry has complete data. This modul
 time.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Mapping

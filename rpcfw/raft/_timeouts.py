@@ -1,7 +1,5 @@
 """Scales the timeouts between members with the election timeout, which says how far apart the members may be."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import rpcfw

@@ -3,8 +3,6 @@
 Entries are applied in short time slices, so that a burst of slow commands or a long log does not delay heartbeats.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -5,8 +5,6 @@ exception there but not on a majority, or the reverse. Different state checksums
 can be serialized differently.
 """
 
-from __future__ import annotations
-
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.application import Application
 from rpcfw.raft.core import Node, Role, StateReport

@@ -1,7 +1,5 @@
 """Functions for creating a new cluster from a backup or from the data of a surviving member."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Any

@@ -3,8 +3,6 @@
 The node keeps running during a disk sync. Writes that accumulate in the meantime share the next sync.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Callable

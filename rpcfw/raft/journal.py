@@ -3,8 +3,6 @@
 # The journal is append-only. An entry supersedes all earlier records from its index onwards, so truncation is an
 # ordinary write. Whole segments are deleted after a snapshot. The format is defined in `records`.
 
-from __future__ import annotations
-
 import asyncio
 import io
 import re

@@ -1,7 +1,5 @@
 """The interface of a replicated state machine."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 

@@ -1,7 +1,5 @@
 """Options for a `Member`. The protocol options are in `core.Options`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

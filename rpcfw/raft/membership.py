@@ -1,7 +1,5 @@
 """Membership changes and leadership transfer, as requested by an operator."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

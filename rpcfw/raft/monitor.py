@@ -1,7 +1,5 @@
 """Reports the condition of a member to operators, through logs, metrics and readiness."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rpcfw._core.text.logs import get_logger

@@ -1,7 +1,5 @@
 """Tracks linearizable read requests until it is safe to serve them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import rpcfw

@@ -3,8 +3,6 @@
 # A segment starts with a version line. Each record has a marker, a checksum of the rest of the record, the payload
 # length, the number of segment bytes that were synced when it was written, and its kind. All numbers are big-endian.
 
-from __future__ import annotations
-
 import json
 import re
 import struct

@@ -4,8 +4,6 @@ A client that gets no reply cannot know whether its command was applied, so it r
 commands, and the replicated state stores their outcomes. A retry changes nothing and returns the stored outcome.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import struct
 from collections.abc import Sequence

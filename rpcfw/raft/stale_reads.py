@@ -3,8 +3,6 @@
 The commit index is not stored, so a restarted member has only its last snapshot until it hears from a leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import rpcfw

@@ -8,8 +8,6 @@ If a server cannot renew its registration, it logs a warning with the reason and
 is replaced automatically.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ The lists come from code or from a local file, so they are trusted. Their URLs k
 which `registration.public` removes from the endpoints that are published in a registry.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ These files are written by hand, so whitespace around names and URLs is ignored,
 shows the corrected line. `rpcfw.registry.file` decides when to load the file.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import re

@@ -1,7 +1,5 @@
 """A context manager that read-only registries return from `register()` to reject the registration."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import NoReturn

@@ -4,8 +4,6 @@ This module does no I/O. Entries are untrusted and are parsed with `from_network
 logged once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import random

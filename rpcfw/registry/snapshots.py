@@ -8,8 +8,6 @@ A registry that only reads watched services passes the sync callbacks `first` an
 Typically, `first` starts a task, and `last` cancels it.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Iterable
 
 from rpcfw._core.runtime.notifier import KeyedNotifier

@@ -4,8 +4,6 @@ Watchers receive complete sets. Building one from its members calls `Registratio
 another set reuses the stored hashes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from rpcfw.registry.registration import Registration

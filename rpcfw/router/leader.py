@@ -1,7 +1,5 @@
 """Routing for services with a single leader."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rpcfw._core.call import Call

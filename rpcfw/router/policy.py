@@ -1,7 +1,5 @@
 """The router protocol. Routers filter the nodes for a call, and then the balancer picks one."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Protocol, runtime_checkable
 

@@ -4,8 +4,6 @@ Unlike with consistent hashing, a key moves only when its node is removed, never
 keys independently, so two clients may use different nodes for the same key.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b

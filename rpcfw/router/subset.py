@@ -5,8 +5,6 @@ probability size/N and replaces one node. A removed node is replaced by one othe
 subsetting ("Site Reliability Engineering", chapter 20) is more even, but changes all subsets when nodes change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
 from heapq import nsmallest

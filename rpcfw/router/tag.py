@@ -1,7 +1,5 @@
 """Tag-based routing, modelled on Dubbo's tag router."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from rpcfw._core.call import Call

@@ -1,7 +1,5 @@
 """Routing by service version. `ByVersion` selects one version, and `Canary` splits traffic between versions."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Mapping, Sequence

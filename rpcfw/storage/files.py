@@ -1,7 +1,5 @@
 """`FileStorage`, which stores files in a directory. System calls run in a thread, so they never block the loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """The `Storage` interface and its crash guarantees."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

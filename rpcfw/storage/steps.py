@@ -5,8 +5,6 @@ simulated storage advances time at each step and may simulate a crash there. For
 al., "All File Systems Are Not Created Equal" (OSDI 2014).
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Coroutine, Generator

@@ -10,8 +10,6 @@ Example:
     ```
 """
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ Records never contain arguments, results or error messages, and they only includ
 callers cannot inject line breaks.
 """
 
-from __future__ import annotations
-
 import contextvars
 import itertools
 import logging

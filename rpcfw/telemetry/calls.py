@@ -4,8 +4,6 @@
 conventions. Additional metrics have the prefix `rpcfw`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any

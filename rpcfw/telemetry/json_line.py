@@ -1,7 +1,5 @@
 """Serializes the fields of a log record as one line of ASCII-only JSON."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

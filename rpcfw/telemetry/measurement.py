@@ -3,8 +3,6 @@
 Names and units follow OpenTelemetry, for example `rpc.server.call.duration` in `s`. Exporters convert them as needed.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import itertools

@@ -5,7 +5,6 @@ This avoids OpenTelemetry's instruments, which would cost several microseconds p
 
 # An optional extra may be missing:
 # pyright: reportMissingImports=false
-from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Maps call outcomes to status and error type attributes, following the OpenTelemetry RPC conventions."""
 
-from __future__ import annotations
-
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.observers.observer import Side
 from rpcfw.errors import Code, RpcError

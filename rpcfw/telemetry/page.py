@@ -2,7 +2,6 @@
 
 # An optional extra may be missing:
 # pyright: reportMissingImports=false
-from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ CPU time, memory and file descriptors are already covered by prometheus_client a
 instrumentation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

@@ -9,8 +9,6 @@ A server records up to 20 combinations of code and exception type per method. Fu
 A gRPC call that is cancelled in the last 5% of its timeout (at most one second) counts as `DEADLINE_EXCEEDED`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

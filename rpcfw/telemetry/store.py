@@ -1,7 +1,5 @@
 """Holds all metrics for one exporter and creates the observers for servers and clients."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import weakref

@@ -1,7 +1,5 @@
 """OpenTelemetry attributes that describe the server and the peer of a call."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 

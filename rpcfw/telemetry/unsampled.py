@@ -6,7 +6,6 @@ cost more than the call. Anything that is not recognized here is left to OpenTel
 
 # An optional extra may be missing:
 # pyright: reportMissingImports=false
-from __future__ import annotations
 
 import os
 import re

@@ -4,8 +4,6 @@ In a crash, the host's connections are dropped, its disk may lose unsynced data,
 cleanup. Modelled on FoundationDB's simulated machines (Zhou et al., SIGMOD 2021).
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

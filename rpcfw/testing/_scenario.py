@@ -4,8 +4,6 @@ A scenario is an async function that takes a `Simulation`. The `seeds` module ru
 processes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import gc

@@ -4,8 +4,6 @@ The scenario runs on a host named `test` and can make calls like any client. It 
 and pause other hosts. `Nemesis` uses the same methods to inject scheduled faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine

@@ -13,8 +13,6 @@ Waits time out after `place.patience_s` on the running loop's clock, so an in-me
 time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

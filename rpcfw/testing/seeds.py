@@ -4,8 +4,6 @@ Each worker runs one seed at a time. If a worker dies, its seed fails and the wo
 single run. The approach comes from FoundationDB (Zhou et al., 2021, section 4).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import faulthandler

@@ -4,8 +4,6 @@
 need, so that the same code runs in production and in simulations. If your program uses apsw, use `DiskVFS` instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

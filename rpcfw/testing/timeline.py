@@ -4,8 +4,6 @@ Only the events still in memory are shown, along with a count of earlier ones. T
 Modelled on ITU-T Z.120 message sequence charts and on ShiViz (Beschastnikh et al., CACM 59(8), 2016).
 """
 
-from __future__ import annotations
-
 import importlib.resources
 import json
 import math

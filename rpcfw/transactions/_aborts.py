@@ -1,7 +1,5 @@
 """The reason for an abort. It is stored and may be shown to callers, so it has no internal details."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -5,8 +5,6 @@ decided. `Instance` coordinates the sagas that this process starts, `Participant
 each `Link` is the client of one service.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Detects a forgotten `await`, which would let a transaction commit without one of its steps or messages."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from collections.abc import Coroutine, Iterable

@@ -1,7 +1,5 @@
 """The caller's side of a transaction: the ``async with`` block."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The state of the running block, step or delivery, and the errors of a transaction."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import sys

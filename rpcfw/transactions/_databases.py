@@ -1,7 +1,5 @@
 """Checks that a session of the application can hold a message: it rolls back, and it reaches the store's tables."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Finds the steps that wait for their coordinator, which may have lost its record of them in a failover."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 

@@ -4,8 +4,6 @@ After some errors, InnoDB rolls back the whole transaction, with all its savepoi
 An application that catches such an error would commit only its later statements, such as a message without its change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import weakref

@@ -1,7 +1,5 @@
 """The decorators that declare steps and their follow-up actions."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """Finds the steps of a service and their follow-ups, and checks them at startup."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """An outbox sink for Redis Streams."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any

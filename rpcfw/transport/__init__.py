@@ -3,8 +3,6 @@
 Transports only move bytes. Framing is the job of the protocol layer.
 """
 
-from __future__ import annotations
-
 from rpcfw._imports import _keeper
 from rpcfw.transport.certificates import TLS_LABELS, TlsConfig, peer_subject
 from rpcfw.transport.certificates import peer_name as peer_name

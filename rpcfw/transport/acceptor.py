@@ -4,8 +4,6 @@ The event loops' own servers behave badly when descriptors run out: asyncio logs
 uvloop silently closes connections. On Windows, asyncio stops listening if a client resets its connection early.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -4,8 +4,6 @@ This does not implement `Transport`, which is for streams: a datagram link has n
 `asyncio.DatagramProtocol`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ Close-on-exec does not apply to `os.fork`. If a child kept a listening socket, c
 accepted. If it kept a connection, the peer would not see it close.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ They mirror asyncio's `Transport` and `BufferedProtocol`, so the event loop's so
 without a wrapper.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Callable, Iterable

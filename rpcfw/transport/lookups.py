@@ -5,8 +5,6 @@ one starts in the background, and a later attempt can use its answer. Each attem
 because the earlier query may have been lost, or its answer may be out of date.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import ipaddress

@@ -4,8 +4,6 @@ Links behave like sockets (partial reads, write limits, end of stream, resets) b
 to a `MemoryTransport` instance, so the client and the server must use the same one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections import deque

@@ -1,7 +1,5 @@
 """Connection setup shared by the socket transports: timeouts, error translation and cleanup on cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Awaitable, Callable

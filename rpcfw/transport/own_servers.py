@@ -4,8 +4,6 @@ The kernel would accept that connection, but nothing could answer it. A server f
 problem if its loop has a wider scope than that of the test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import os

@@ -3,8 +3,6 @@
 Any local user can connect to a loopback port, so the child first sends a secret that is part of the address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

@@ -4,8 +4,6 @@ Listening removes a stale socket file, but fails if a running server is using th
 in both cases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -3,8 +3,6 @@
 Call `vectored_write` once per link, and use the result instead of `Link.writelines`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import cast

@@ -4,8 +4,6 @@ The standard library exposes these only for a connected peer. Only the required 
 4.1).
 """
 
-from __future__ import annotations
-
 import datetime
 import ssl
 from pathlib import Path

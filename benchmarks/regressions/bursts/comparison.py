@@ -1,7 +1,5 @@
 """The comparison of the bursts. Virtual time is deterministic, so each seed runs once, on both sides in parallel."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 from typing import Self

@@ -1,7 +1,5 @@
 """The outcome of a workload, and the rules that decide whether it has become worse."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -4,8 +4,6 @@
 no CPU cost, process pool or sync `yield` dependencies.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

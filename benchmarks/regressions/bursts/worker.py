@@ -1,7 +1,5 @@
 """The process that runs bursts in one installation. It answers a range of seeds with a line of JSON for each."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

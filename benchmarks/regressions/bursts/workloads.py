@@ -3,8 +3,6 @@
 The order of the random draws defines the workloads. If you change it, every seed gets a different one.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import random

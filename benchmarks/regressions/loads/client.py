@@ -1,7 +1,5 @@
 """The client of a load: rpcfw for the native protocol and gRPC, and aiohttp for HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

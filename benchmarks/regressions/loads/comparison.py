@@ -1,7 +1,5 @@
 """The comparison of the loads. One that looks worse runs again on both sides, until the verdict is clear."""
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The loads: combinations of a protocol, a kind of call, a message size, a concurrency and a consumer."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass

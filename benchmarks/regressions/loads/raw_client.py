@@ -1,7 +1,5 @@
 """A gRPC client on plain h2, for windows and frame sizes that rpcfw's own client never uses."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The service of the loads, and its server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

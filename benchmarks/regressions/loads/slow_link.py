@@ -1,7 +1,5 @@
 """A slow link: a proxy whose connections share a limited bandwidth in each direction."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The messages of a load, the checks of what arrives, and the counters that its processes share."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import random

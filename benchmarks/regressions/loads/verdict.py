@@ -1,7 +1,5 @@
 """The rules that decide whether a measure of a load has become worse, despite the noise of real processes."""
 
-from __future__ import annotations
-
 import enum
 import itertools
 import math

@@ -4,8 +4,6 @@ Each run gets a new server and a new client, while a third process times small H
 the worker, so that every run starts with the same heap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

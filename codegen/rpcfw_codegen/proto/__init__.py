@@ -1,7 +1,5 @@
 """Generates .proto files from interfaces and interfaces from .proto files, and compares protobuf wire formats."""
 
-from __future__ import annotations
-
 import importlib
 
 from rpcfw_codegen.errors import CodegenError

@@ -3,8 +3,6 @@
 A service has a protobuf schema if it has a lock file or was generated from a .proto file.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads the options that other frameworks define in .proto files: Kratos' error statuses, and validation rules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Writes the text of .proto files for Python interfaces, from the same descriptors that servers and clients build."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -7,8 +7,6 @@ A module records its import folder in a `# Source folder` comment, which `--chec
 the command has absolute paths and the folder is outside the project.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterator, Sequence

@@ -7,8 +7,6 @@ list of methods. A rename shows as a place that has lost one name and gained an 
 An "entry" is a field's type and name, separated by a space, or the name of an enum value.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Converts ``google.api.http`` annotations to `HttpRule` decorators."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

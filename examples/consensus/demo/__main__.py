@@ -5,8 +5,6 @@
 At the end, the demo checks that no acknowledged write was lost and that the history is linearizable.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -3,8 +3,6 @@
 Clients connect to the servers directly. Servers connect to each other through one relay per direction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

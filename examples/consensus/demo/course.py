@@ -1,7 +1,5 @@
 """The demo scenario: a leader crash, a partition, a membership change and a crash of all servers."""
 
-from __future__ import annotations
-
 import asyncio
 
 from examples.consensus.demo.cluster import Cluster

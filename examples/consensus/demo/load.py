@@ -4,8 +4,6 @@ Most writes use unique keys, so any lost write is detected. The other clients re
 linearizability checker in `rpcfw.testing` verifies their results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

@@ -1,7 +1,5 @@
 """A TCP relay that can hold back traffic to simulate a network partition."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Self

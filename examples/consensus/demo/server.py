@@ -1,7 +1,5 @@
 """A store server for the demo. It connects to the other servers through relays."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

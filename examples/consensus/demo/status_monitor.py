@@ -1,7 +1,5 @@
 """Poll the status of the servers and identify the leader."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Show a Paxos decision, a livelock between duelling proposers, and how to resolve it."""
 
-from __future__ import annotations
-
 import argparse
 
 from examples import piped

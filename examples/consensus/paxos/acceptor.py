@@ -1,7 +1,5 @@
 """The acceptor role, and the state that it must persist before replying."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from examples.consensus.paxos.messages import AcceptReply, Ballot, Prepare, PrepareReply, Proposal

@@ -1,7 +1,5 @@
 """The acceptor as an RPC service."""
 
-from __future__ import annotations
-
 import asyncio
 
 from examples.consensus.paxos.acceptor import Acceptor

@@ -4,8 +4,6 @@ Each journal has a random ID. Before its first vote, a server records the IDs of
 another server has already done so without listing this journal, this journal is a replacement for a lost one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The service interfaces of a server. The three roles use the same messages as the state machines."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Protocol
 

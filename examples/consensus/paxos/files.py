@@ -3,8 +3,6 @@
 `rpcfw.testing.Disk` has the same interface, so journals can be tested against simulated power failures.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path

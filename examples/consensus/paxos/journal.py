@@ -4,8 +4,6 @@ Each line is `CHECKSUM SYNCED RECORD`: a CRC-32 of the rest, the number of bytes
 torn tail after a crash is truncated. If a later line shows that a corrupt line had been synced, data has been lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

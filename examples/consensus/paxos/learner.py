@@ -1,7 +1,5 @@
 """The learner role, which discovers chosen values from the acceptors or from another learner."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from examples.consensus.paxos.messages import AcceptReply, Ballot, Chosen

@@ -4,8 +4,6 @@ It long-polls each of them for new values. This lets it learn values promptly, c
 unreachable servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

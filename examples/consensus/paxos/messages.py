@@ -4,8 +4,6 @@ The names follow Lamport, "Paxos Made Simple" (2001). Each decision has a slot. 
 uses many.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

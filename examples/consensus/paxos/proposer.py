@@ -4,8 +4,6 @@ For a single decision, send `prepare` and then `propose(1, value)`. For a log (M
 slots: call `fill_gaps` first, then `append` for each command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from examples.consensus.paxos.messages import AcceptReply, Ballot, Prepare, PrepareReply, Proposal

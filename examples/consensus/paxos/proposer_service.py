@@ -3,8 +3,6 @@
 Two servers may briefly both act as the distinguished proposer. This delays decisions but does not affect safety.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Mapping

@@ -8,8 +8,6 @@
 | `restart a1` | restarts an acceptor from its synced state |
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from examples.consensus.paxos.acceptor import Acceptor, Vow

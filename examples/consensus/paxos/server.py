@@ -3,8 +3,6 @@
 ``python -m examples.consensus.paxos.server NAME FOLDER n1=tcp://... n2=tcp://...``
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -5,8 +5,6 @@
 The scenarios run on real `rpcfw.raft.core` nodes. The page is a single file that works offline.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

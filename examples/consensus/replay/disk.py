@@ -1,7 +1,5 @@
 """The disk of a simulated node. A crash keeps all synced data and possibly some unsynced data."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

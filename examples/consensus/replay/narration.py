@@ -1,7 +1,5 @@
 """Describes commands and messages of a scenario in sentences."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rpcfw.raft.core import (

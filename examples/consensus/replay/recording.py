@@ -3,8 +3,6 @@
 Each delivered message and each command with an effect is one step. Consecutive quiet commands form a single step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 The scenarios are in `tests/raft/scenarios`, whose README describes the format.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any

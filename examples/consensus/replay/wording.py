@@ -1,7 +1,5 @@
 """Format Raft messages, entries and configurations as text for scenarios."""
 
-from __future__ import annotations
-
 from rpcfw.raft.core import (
     AppendEntries,
     AppendReply,

@@ -1,7 +1,5 @@
 """Command-line client: ``python -m examples.consensus.store get|put|delete|list|watch|lock|status``."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

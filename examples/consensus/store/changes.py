@@ -1,7 +1,5 @@
 """A buffer of a store's recent changes for watchers, limited in both count and size."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """The store's client. It follows the leader and numbers its writes so that each takes effect only once."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager

@@ -4,8 +4,6 @@ Each command is a msgpack array that starts with its name. Logs outlive the vers
 come last and have a default. Do not propose a new command until every server supports it.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -1,7 +1,5 @@
 """The store's services for keys, watches, leases and locks. Limits are declared in the parameter types."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Annotated, Protocol
 

@@ -1,7 +1,5 @@
 """Client-side leases and locks. They are renewed while a block runs, and the block is cancelled if they are lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -4,8 +4,6 @@ The deadlines are not replicated, so a new leader restarts each lease's TTL. A l
 holder expects, but never shorter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """The store's deterministic state machine for keys, leases and locks. It performs no I/O and reads no clock."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator
 from typing import Any

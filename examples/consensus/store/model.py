@@ -1,7 +1,5 @@
 """A sequential model of one key, for the consistency checkers in `rpcfw.testing`."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import NamedTuple, cast
 

@@ -1,7 +1,5 @@
 """The optional secret that a store's servers and clients share."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run a store server: ``python -m examples.consensus.store.server ADDRESS FOLDER ADDRESS ADDRESS ADDRESS``."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """The service implementations of a server, built on its Raft member and state machine."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

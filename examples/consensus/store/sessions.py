@@ -1,7 +1,5 @@
 """Sequence numbers for a client's writes, which the servers use to detect duplicates."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """The client side of a watch, which presents one stream of changes across server failovers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

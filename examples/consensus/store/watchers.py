@@ -1,7 +1,5 @@
 """Notify watch calls of changes. No changes are queued here, so a slow watcher uses no extra memory."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Simulate two servers that accept writes during a network partition and converge afterwards."""
 
-from __future__ import annotations
-
 import argparse
 
 from examples import piped

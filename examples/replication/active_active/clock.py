@@ -1,7 +1,5 @@
 """A hybrid logical clock. Its timestamps follow the wall clock and are later than any that the server has seen."""
 
-from __future__ import annotations
-
 import msgspec
 
 MOST_AHEAD_MS = 60_000

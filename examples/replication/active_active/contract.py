@@ -1,7 +1,5 @@
 """The service interfaces for clients and for other servers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Annotated, Protocol
 

@@ -4,8 +4,6 @@ Each change has a source, which is the server that accepted it, and a sequence n
 the highest number per source (a version vector), and only needs the changes beyond that.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 

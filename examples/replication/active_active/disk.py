@@ -1,7 +1,5 @@
 """Durable storage for a server's changes. It reuses the Raft journal's format, checksums and batched syncs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """An active-active server, which handles reads and writes locally and pulls missing changes from its peers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

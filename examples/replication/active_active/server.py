@@ -1,7 +1,5 @@
 """Run a server: ``python -m examples.replication.active_active.server NAME DIRECTORY a=tcp://... b=tcp://...``."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Simulate a partitioned master under write load, with semi-synchronous and with asynchronous replication."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from collections.abc import Callable

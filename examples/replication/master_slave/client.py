@@ -1,7 +1,5 @@
 """A client that finds the master and follows it across failovers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """The service interfaces for clients, slaves and failover."""
 
-from __future__ import annotations
-
 from typing import Annotated, Protocol
 
 from pydantic import Field

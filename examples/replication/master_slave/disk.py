@@ -1,7 +1,5 @@
 """Durable storage for a server's log and epoch. It reuses the Raft journal's format, checksums and batched syncs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterable

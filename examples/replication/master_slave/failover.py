@@ -4,8 +4,6 @@ Each heartbeat from the master renews its lease. Once the lease has expired even
 starts a new epoch. It waits for the servers to drop the old master, then promotes the one with the most recent log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

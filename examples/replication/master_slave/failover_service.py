@@ -1,7 +1,5 @@
 """The failover service: `Failover` with a disk and a clock."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """A log of changes, used as the master's binary log and as a slave's relay log. Promotion keeps the same log."""
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """The master's replication state: what is synced locally, what each slave has, and what is committed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from examples.replication.master_slave.log import Log

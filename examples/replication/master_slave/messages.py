@@ -1,7 +1,5 @@
 """The messages between servers, failover service and clients."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """A server's services and background tasks, which send heartbeats and receive and apply the master's log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

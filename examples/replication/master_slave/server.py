@@ -5,8 +5,6 @@
 To run the failover service, pass its address as both ADDRESS and FAILOVER.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """The servers on simulated hosts, for the demonstration and for tests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

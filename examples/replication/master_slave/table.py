@@ -1,7 +1,5 @@
 """The key-value data produced by applying the log, with support for waiting until an index is applied."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

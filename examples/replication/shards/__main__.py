@@ -1,7 +1,5 @@
 """Simulate server crashes in a cluster of three shards with three servers each."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -1,7 +1,5 @@
 """A client that routes each key to its shard."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import AsyncExitStack

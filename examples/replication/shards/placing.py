@@ -4,8 +4,6 @@ This uses rendezvous hashing, a form of consistent hashing. Each shard gets a sc
 highest score wins. A new shard takes keys from all others, and no keys move between the existing shards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 

@@ -1,7 +1,5 @@
 """Shards on simulated hosts, for the demonstration and for tests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from examples.consensus.store.server import serving

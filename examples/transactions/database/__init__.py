@@ -10,8 +10,6 @@
 | `store` | the adapter for `rpcfw.transactions` |
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

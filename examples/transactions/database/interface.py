@@ -3,8 +3,6 @@
 Statements use portable SQL with `?` placeholders. Always pass strings as parameters, never as literals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """MariaDB support, using PyMySQL."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

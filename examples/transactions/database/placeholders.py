@@ -1,7 +1,5 @@
 """Scan SQL text: convert `?` placeholders for drivers that use `%s`, and recognize statements that write."""
 
-from __future__ import annotations
-
 import functools
 import re
 

@@ -1,7 +1,5 @@
 """PostgreSQL support, using psycopg 3."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -4,8 +4,6 @@ Server-specific code is in the `Session` implementations. A transaction that had
 server restart, is retried for a few seconds. If its outcome cannot be known, `CommitUnknown` is raised.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """SQLite support, using one connection in a dedicated thread."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable, Sequence

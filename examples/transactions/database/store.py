@@ -3,8 +3,6 @@
 The session of a step is a `Held` transaction, which the step must not commit or roll back.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

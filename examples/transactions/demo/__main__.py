@@ -5,8 +5,6 @@
 At the end, the demo checks that no money or stock was lost or created.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Compute the cost of a scheme from its recorded orders and from the amount of application code it needs."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import inspect

@@ -1,7 +1,5 @@
 """A load generator that measures the throughput and latency of orders."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from statistics import quantiles

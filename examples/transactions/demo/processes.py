@@ -1,7 +1,5 @@
 """Run the shop's four servers as processes and inspect their databases."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 The recorder observes the server's clients, and takes the place of a simulated host for `crash_point`.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

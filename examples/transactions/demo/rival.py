@@ -1,7 +1,5 @@
 """A competing transaction that measures how long an order blocks access to a product."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Awaitable, Callable

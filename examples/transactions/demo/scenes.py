@@ -3,8 +3,6 @@
 The crash points are derived from the recording of a successful order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """The demo's output: a live table of scenes on a terminal, plain lines otherwise, and the final comparison."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 

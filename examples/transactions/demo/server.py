@@ -5,8 +5,6 @@
 With the last two options, the server records its events and kills itself at the one set by `CrashControl.die_at`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

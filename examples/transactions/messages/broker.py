@@ -1,7 +1,5 @@
 """A small durable broker. It stores messages on disk and retries each until every subscriber has accepted it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """The broker and mailbox services."""
 
-from __future__ import annotations
-
 from typing import Annotated, Protocol
 
 import msgspec

@@ -5,8 +5,6 @@ publishes it. `transact_with` stores a half message on the broker before the tra
 needs no outbox but takes one more call. As in RocketMQ, the broker checks on unsettled messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

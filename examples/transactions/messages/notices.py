@@ -4,8 +4,6 @@ Use this for receivers that may be down for a long time, such as a partner's ser
 of its schedule or if it crashes. The receiver reconciles periodically, so it processes each notice once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

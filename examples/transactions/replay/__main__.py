@@ -5,8 +5,6 @@
 This runs and kills the shop's servers, as `make demo-transactions` does. The page works offline.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

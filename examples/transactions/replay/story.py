@@ -1,7 +1,5 @@
 """Convert the recording of a scene into the rows of a sequence diagram."""
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import sys

@@ -7,8 +7,6 @@ Based on the AT mode of Seata (formerly Fescar and GTS), except that no local tr
 for locks. The work runs once to find its rows, is rolled back, and runs again with the locks held.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

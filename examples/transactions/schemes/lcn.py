@@ -7,8 +7,6 @@ only after a redo record of its changes is on disk.
 Based on TX-LCN ("lock, confirm, notify"), which uses proxy connections that defer the commit until notified.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import TracebackType

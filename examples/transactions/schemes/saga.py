@@ -6,8 +6,6 @@ There are no locks or reservations, so other transactions may see and use change
 Based on Hector Garcia-Molina and Kenneth Salem, "Sagas" (1987), with both backward and forward recovery.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -6,8 +6,6 @@ visible to others in the meantime. The cost is that each operation needs three m
 Based on the tentative operations in Pat Helland, "Life beyond distributed transactions" (2007).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from examples.transactions.contract import Refused

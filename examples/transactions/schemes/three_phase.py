@@ -7,8 +7,6 @@ the outcome (`settle`) instead of deciding it.
 Based on Dale Skeen, "Nonblocking commit protocols" (1981).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

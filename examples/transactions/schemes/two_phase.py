@@ -6,8 +6,6 @@ with a single coordinator can avoid this.
 Based on Jim Gray, "Notes on data base operating systems" (1978), with presumed abort.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

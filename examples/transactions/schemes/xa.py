@@ -6,8 +6,6 @@ guard's row is part of the prepared transaction, which makes late calls harmless
 Based on "Distributed Transaction Processing: The XA Specification" (X/Open, 1991).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, cast

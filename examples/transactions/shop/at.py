@@ -1,7 +1,5 @@
 """The shop in the `at` scheme. Each service makes its changes with ordinary SQL."""
 
-from __future__ import annotations
-
 import rpcfw
 from examples.transactions.schemes.at import at
 from examples.transactions.shop import tables

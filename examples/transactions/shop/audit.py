@@ -1,7 +1,5 @@
 """Check that the shop's three databases are consistent after all transactions have finished."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

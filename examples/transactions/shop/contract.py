@@ -1,7 +1,5 @@
 """The constrained types and business errors that the shop uses in all schemes."""
 
-from __future__ import annotations
-
 from typing import Annotated, Protocol
 
 import msgspec

@@ -1,7 +1,5 @@
 """The `saga` shop on the example coordinator."""
 
-from __future__ import annotations
-
 import rpcfw
 from examples.transactions.schemes.saga import saga
 from examples.transactions.shop import tables

@@ -1,7 +1,5 @@
 """The `tcc` shop on the example coordinator."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import rpcfw

@@ -6,8 +6,6 @@ To share a database instead, pass its URL in place of the folder. These processe
 but do not provide the broker that reliable messages need.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

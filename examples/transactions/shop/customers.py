@@ -1,7 +1,5 @@
 """Simulated customers and the order results they have received."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from typing import Any

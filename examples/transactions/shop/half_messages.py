@@ -1,7 +1,5 @@
 """A variant of the `messages` shop that sends the first message as a half message instead of using an outbox."""
 
-from __future__ import annotations
-
 import rpcfw
 from examples.transactions.context import wanted_gid
 from examples.transactions.contract import Aborted

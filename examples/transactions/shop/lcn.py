@@ -1,7 +1,5 @@
 """The shop in the `lcn` scheme. The databases isolate each method's changes until the transaction ends."""
 
-from __future__ import annotations
-
 import rpcfw
 from examples.transactions.schemes.lcn import lcn
 from examples.transactions.shop import tables

@@ -7,8 +7,6 @@
 This is a choreographed saga. A service that rejects an order sends a message that makes the others compensate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 

@@ -1,7 +1,5 @@
 """The base classes of the shop's services, for the library and for the example coordinator."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Self

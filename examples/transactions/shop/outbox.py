@@ -3,8 +3,6 @@
 The messages and their handlers are those of the `messages` shop, but there is no broker.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import rpcfw

@@ -1,7 +1,5 @@
 """A saga with `rpcfw.transactions`. Stock and money are taken immediately and returned if the order fails."""
 
-from __future__ import annotations
-
 import rpcfw
 from examples.transactions.database import Held
 from examples.transactions.shop import tables

@@ -6,8 +6,6 @@
 A new scheme needs an entry in `SCHEMES` and a module in this package with the classes `Stock`, `Accounts` and `Orders`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """The shop's servers on simulated hosts, for testing how crashes and partitions affect orders."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 Amounts are either available or frozen, and neither can be negative. Each service has its own database.
 """
 
-from __future__ import annotations
-
 from examples.transactions import fence, guard, redo, undo
 from examples.transactions.database import Tables
 from examples.transactions.shop.contract import NotEnoughMoney, SoldOut

@@ -1,7 +1,5 @@
 """TCC with `rpcfw.transactions`. Each service makes a reservation, then confirms or cancels it."""
 
-from __future__ import annotations
-
 import rpcfw
 from examples.transactions.database import Held
 from examples.transactions.shop import tables

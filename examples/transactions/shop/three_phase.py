@@ -1,7 +1,5 @@
 """The shop in the `3pc` scheme. It differs from two-phase commit only in the method decorator."""
 
-from __future__ import annotations
-
 import rpcfw
 from examples.transactions.schemes.three_phase import three_phase
 from examples.transactions.shop import tables

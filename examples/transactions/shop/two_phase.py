@@ -1,7 +1,5 @@
 """The shop in the `2pc` scheme. Changes are invisible until all branches have voted to commit."""
 
-from __future__ import annotations
-
 import rpcfw
 from examples.transactions.schemes.two_phase import two_phase
 from examples.transactions.shop import tables

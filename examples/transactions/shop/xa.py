@@ -1,7 +1,5 @@
 """The shop in the `xa` scheme. Each database keeps its changes prepared until the outcome is known."""
 
-from __future__ import annotations
-
 import rpcfw
 from examples.transactions.schemes.xa import xa
 from examples.transactions.shop import tables

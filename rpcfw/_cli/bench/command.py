@@ -4,8 +4,6 @@ The method is resolved as in `rpcfw call`. A single load generator runs in this 
 separate processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import gc

@@ -4,8 +4,6 @@ The call is described by plain data, so that it can be sent to another process. 
 `rpcfw._cli.bench.load`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

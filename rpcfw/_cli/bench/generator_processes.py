@@ -4,8 +4,6 @@ The generators warm up and then start together. Each sends its results periodica
 generator exits if its parent dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

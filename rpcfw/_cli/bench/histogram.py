@@ -5,8 +5,6 @@ value's IEEE 754 representation, so no range is chosen in advance and recording 
 package is not used because it requires an integer range and a C extension.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 import struct

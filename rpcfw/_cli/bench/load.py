@@ -5,8 +5,6 @@ understate the stall. An open loop starts calls on a fixed schedule and measures
 avoids coordinated omission, as in Gil Tene's wrk2.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Formats the results of `rpcfw bench` as text or JSON."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import platform

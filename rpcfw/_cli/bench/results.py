@@ -1,7 +1,5 @@
 """Load test results: latencies, errors and skipped calls. Results from several processes can be merged."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ Arguments are checked against the method's schema before the call is made. Indiv
 `rpcfw._cli.values`.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Mapping, Sequence

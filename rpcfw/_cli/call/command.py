@@ -3,8 +3,6 @@
 It uses the server's schema, so no stub or interface is needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ Registries and servers are untrusted, so the amount of data is limited. Their te
 that prints it must sanitize it, as `services.py` does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ Text streams take plain lines, and all other streams take one JSON value per lin
 a JSON string, every line is parsed as JSON, so that the output of another command can be piped in.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """Spreads requests over time. If thousands start at once, they all time out while they wait for the CPU."""
 
-from __future__ import annotations
-
 import asyncio
 
 _BATCH = 10

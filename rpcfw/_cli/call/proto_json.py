@@ -1,7 +1,5 @@
 """`rpcfw call --data`: calls a gRPC method with protobuf's JSON mapping in both directions, as grpcurl does."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

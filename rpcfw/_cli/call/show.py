@@ -1,7 +1,5 @@
 """`rpcfw list` and `rpcfw describe`: show the services of a running server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

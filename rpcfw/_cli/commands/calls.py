@@ -1,7 +1,5 @@
 """Defines the arguments, options and help text of `rpcfw call`, `list`, `describe` and `services`."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """`rpcfw config`, which shows the effective configuration."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Defines the options and help text of `rpcfw console`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Defines the arguments, options and help text of `rpcfw new`, `rpcfw gen` and `rpcfw check`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """`rpcfw raft`, which inspects and operates the cluster of a replicated service."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """`rpcfw rules`, which shows and edits the traffic rules in a configuration source."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Defines the arguments, options and help text of `rpcfw run` and `rpcfw registry`."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The implementation, `rpcfw._cli.scenarios`, is imported only when a scenario runs, to keep help and completion fast.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

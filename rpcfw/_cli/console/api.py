@@ -1,7 +1,5 @@
 """The service that the console's page calls over HTTP. Methods that can change anything require the admin token."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Runs `rpcfw console`: serves the page and its API until the process receives a stop signal."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

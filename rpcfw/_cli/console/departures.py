@@ -1,7 +1,5 @@
 """Remembers the instances that have just left the registry. Otherwise, a service looks healthy right after a crash."""
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -12,8 +12,6 @@ warnings. Save rule and Roll back ask only if a filter would leave no instance, 
 more calls to a canary.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Follows the instances in a registry, polls their health and statistics, and summarizes them for the page."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence

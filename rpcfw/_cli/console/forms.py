@@ -3,8 +3,6 @@
 Values travel between the page and the console as text, because JavaScript rounds 64-bit integers.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Computes call rates and latency percentiles from the totals that servers report. There is no I/O here."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Follows the console's rule sources, and sends each edit to the source in which it takes effect."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -6,8 +6,6 @@ weights. The estimate keeps that deviation, unless the new rules select another 
 The console cannot know a client's own balancer and routers.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ The console keeps up to 50 kinds of error per service and minute.
 If a chart has more than six versions, the least busy ones share the line `(other)`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Distinguishes the two meanings of SIGHUP for a supervisor: a restart request, and a terminal that was closed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

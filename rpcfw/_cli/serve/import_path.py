@@ -4,8 +4,6 @@ shiv and pex start a bare interpreter, and only add the archive's packages to `s
 must compute their own path, because a rolling restart may load a new release.
 """
 
-from __future__ import annotations
-
 import os
 import site
 import subprocess

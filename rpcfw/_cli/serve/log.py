@@ -1,7 +1,5 @@
 """Logging for server commands. Each record stays on one line, even if it contains text from clients."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import textwrap

@@ -3,8 +3,6 @@
 The probes have their own thread, so that ``/livez`` answers even while an import or a lifespan blocks the main thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -3,8 +3,6 @@
 A protocol's modules are imported only if it is enabled, so that other servers start quickly.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

@@ -3,8 +3,6 @@
 The kernel distributes connections among all workers that listen on a port, so a new worker waits before it listens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 The implementations are in `rpcfw._server.registration` and `rpcfw.probes`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator, Sequence

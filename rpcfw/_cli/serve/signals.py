@@ -5,8 +5,6 @@ driver or NumPy, delays them. However, Python immediately writes each signal num
 `signal.set_wakeup_fd`, which this module reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

@@ -4,8 +4,6 @@ It polls several times a second, which needs no extra dependency and works on ev
 because only directories with imported files are watched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

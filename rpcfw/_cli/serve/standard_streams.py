@@ -1,7 +1,5 @@
 """Lets a server command start and exit although its stdout or stderr is closed or cannot be written."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

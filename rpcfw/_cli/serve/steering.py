@@ -4,8 +4,6 @@ Each worker has its own listening socket, and Linux resets the connections that 
 Source: socket(7), SO_ATTACH_REUSEPORT_CBPF.
 """
 
-from __future__ import annotations
-
 import array
 import contextlib
 import os

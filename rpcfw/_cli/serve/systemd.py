@@ -1,7 +1,5 @@
 """Notifications for systemd units with ``Type=notify``, as specified in sd_notify(3)."""
 
-from __future__ import annotations
-
 import os
 import socket
 

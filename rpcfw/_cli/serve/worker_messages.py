@@ -1,7 +1,5 @@
 """The messages between a worker of `rpcfw run --workers` and its supervisor. Each is a line of JSON."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Mapping, Sequence

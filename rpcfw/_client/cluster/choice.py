@@ -12,8 +12,6 @@ remains a candidate. If a call belongs to that node, the call waits for it, for 
 # This module handles calls that are retried, routed or traced, and all calls while a breaker is not closed. If a call
 # has a `CallRoute`, each decision is recorded there. `known_nodes` provides the candidates.
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, cast

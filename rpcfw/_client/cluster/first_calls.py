@@ -12,8 +12,6 @@ This wait, connection attempts and overdue pings use a `PeerTimer`, which advanc
 event loop cannot use it up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from rpcfw._client.cluster.node import Node

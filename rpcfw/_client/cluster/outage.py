@@ -4,8 +4,6 @@ The nodes' breakers never see such calls, because no node is selected. An outage
 which only supplies the threshold. It needs no probes, since the client reconnects in the background.
 """
 
-from __future__ import annotations
-
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw.breaker import Breaker, State
 

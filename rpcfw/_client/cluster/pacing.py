@@ -22,8 +22,6 @@ While first attempts are queued:
 - Standby nodes only receive calls once all nodes with a better priority have been tried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools

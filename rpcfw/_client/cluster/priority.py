@@ -3,8 +3,6 @@
 Source: RFC 2782, "The format of the SRV RR".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from rpcfw._client.cluster.node import Node

@@ -3,8 +3,6 @@
 A single server cannot divert calls: a majority of the known members, and at least two, must list the new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections import Counter

@@ -4,8 +4,6 @@ The `redirect_to` option controls which servers are allowed. These servers recei
 monitored with heartbeats or circuit breakers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Makes a plain `with` statement on an async context manager name its blocking counterpart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NoReturn
 

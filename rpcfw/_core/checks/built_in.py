@@ -1,7 +1,5 @@
 """Distinguishes rpcfw's own middleware, whose behavior is known, from that of an application."""
 
-from __future__ import annotations
-
 from rpcfw._core.checks.capabilities import Flag
 from rpcfw._core.checks.scopes import inside_only_for
 

@@ -7,8 +7,6 @@ Users' classes need none of the internal base classes. Keep `provides` and runti
 ordinary calls, because they test each member.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import TypeGuard, cast
 

@@ -7,8 +7,6 @@ is missing in frozen applications and may have changed since the import. Unknown
 False. A new version of Python can therefore lose an error message or require a guard's annotation, but admits no call.
 """
 
-from __future__ import annotations
-
 import ast
 import dis
 import functools

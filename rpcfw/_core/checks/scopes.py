@@ -1,7 +1,5 @@
 """Finds the middleware inside an `only_for` wrapper, for code that inspects a list of middleware."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Decodes base64 as protobuf's JSON and Connect allow it."""
 
-from __future__ import annotations
-
 import base64
 
 

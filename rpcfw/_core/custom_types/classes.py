@@ -1,7 +1,5 @@
 """Decides whether a class already has a wire format."""
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import enum

@@ -5,8 +5,6 @@ module converts the values that `json_format` accepts, and passes the others to 
 optional, so the functions import it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import functools

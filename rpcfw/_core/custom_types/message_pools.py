@@ -1,7 +1,5 @@
 """Finds the type of a protobuf message that is packed in an ``Any``. This module does not import protobuf."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable
 from typing import Any, Final

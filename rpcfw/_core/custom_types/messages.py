@@ -3,8 +3,6 @@
 Importing this module does not import protobuf. A program that annotates a message class has already imported it.
 """
 
-from __future__ import annotations
-
 import array
 import contextlib
 import functools

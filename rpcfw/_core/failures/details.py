@@ -1,7 +1,5 @@
 """The error details that rpcfw's servers and clients use to tell each other more about a failure."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 WAITED: Final = "waited_s"

@@ -4,8 +4,6 @@ A message may tell a developer which option to set, or name an exception. Browse
 message, and the rest goes to the log. The public view also holds the status and headers of an ``HTTPException``.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Translates the exceptions that represent an HTTP status, such as Starlette's ``HTTPException``, to `RpcError`."""
 
-from __future__ import annotations
-
 import http
 from collections.abc import Mapping
 from typing import Any, Final

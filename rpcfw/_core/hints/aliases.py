@@ -1,7 +1,5 @@
 """Resolves named type aliases: `type Json = ...`, and the older `TypeAliasType`."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any, get_args, get_origin
 

@@ -4,8 +4,6 @@ Use the nodes of `rpcfw._core.tree` for the type of a message. These functions a
 annotations that are not messages, such as settings, and for stored data that depends on how a type is written.
 """
 
-from __future__ import annotations
-
 import types
 from typing import Annotated, Any, NamedTuple, NewType, Union, get_args, get_origin
 

@@ -1,7 +1,5 @@
 """`as_result`, which declares to a type checker that rpcfw converts a value to the method's declared result type."""
 
-from __future__ import annotations
-
 from typing import cast
 
 

@@ -4,8 +4,6 @@ Python evaluates annotations on first access, which raises NameError for a name 
 imported under `if TYPE_CHECKING:`. Use these functions instead of `__annotations__` and `inspect.signature`.
 """
 
-from __future__ import annotations
-
 import inspect
 from annotationlib import Format, call_evaluate_function, get_annotations
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 `rpcfw check` compares these entries. They do not affect fingerprints.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from collections.abc import Iterable, Iterator

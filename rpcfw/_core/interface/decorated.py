@@ -1,7 +1,5 @@
 """Helpers for unwrapping decorated functions, partials and callable objects."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable

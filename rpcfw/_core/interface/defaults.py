@@ -1,7 +1,5 @@
 """Converts default values to JSON-compatible data for schemas, and checks them against their types."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import datetime

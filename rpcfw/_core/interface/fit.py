@@ -3,8 +3,6 @@
 # Servers pass arguments by position in the interface's order, except keyword-only arguments. An implementation can
 # therefore rename positional parameters, unless the names suggest that it has reordered them.
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """The HTTP statuses of errors and the path templates of routes, which the server and `rpcfw check` both use."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Type aliases for schemas, and the kinds of type that a schema can describe."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

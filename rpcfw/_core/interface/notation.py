@@ -3,8 +3,6 @@
 This is used in messages about types that exist only as a schema.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from rpcfw._core.interface.kinds import Schema

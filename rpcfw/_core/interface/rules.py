@@ -6,8 +6,6 @@ class such as `HttpUrl`, or a *note*, which is an item of `Annotated` metadata. 
 The "constraints" of a schema are a subset of its rules. That entry cannot grow, because released clients compare it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import functools

@@ -4,8 +4,6 @@ A schema is JSON-compatible and identical in every process, so it can be printed
 (see `compatibility`) and hashed (see `fingerprint`). `describer` handles individual types.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

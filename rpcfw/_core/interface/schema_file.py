@@ -4,8 +4,6 @@
 # that require a newer rpcfw are rejected. When you add a key, add a default for it here. If older versions cannot
 # safely ignore the key, also increment `FORMAT`.
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Final

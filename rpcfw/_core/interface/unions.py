@@ -11,8 +11,6 @@ the member of a union from that. The schema records the result:
 Members are sorted, so that their order in the source does not matter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 

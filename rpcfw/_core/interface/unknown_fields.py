@@ -1,7 +1,5 @@
 """Finds the keys in built-in data that a schema does not declare, so that a generic stub can warn about a typo."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -2,8 +2,6 @@
 
 # Only attributes that Python code can read are followed. No property or `__getattr__` is called.
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Iterator

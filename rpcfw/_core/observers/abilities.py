@@ -1,7 +1,5 @@
 """Helpers that detect whether an observer implements the optional `counter` and `skip` methods."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable, Sequence
 from typing import Any

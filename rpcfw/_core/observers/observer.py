@@ -4,8 +4,6 @@ Pass observers to a client or server with ``observers=[...]``. Without observers
 `observation`, `client` and `server` deliver the notifications. Modelled on gRPC's stats handlers and stream tracers.
 """
 
-from __future__ import annotations
-
 import abc
 import dataclasses
 import enum

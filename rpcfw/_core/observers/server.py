@@ -5,8 +5,6 @@ and an `end` for each observer. `CountedCall` implements this logic for both the
 extension.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """The event loop's clock, and the wall clock for timestamps that other processes compare, such as expiry times."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

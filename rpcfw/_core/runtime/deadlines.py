@@ -4,8 +4,6 @@ The timer is set to the earliest deadline. When it fires, all calls are checked.
 out, so that they take a small share of the time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import math

@@ -4,8 +4,6 @@ A server then ignores deadlines, and lets a handler continue after its caller ha
 Neither gives up on a silent peer. Clients and servers read the variable when they are created, never during a call.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import math

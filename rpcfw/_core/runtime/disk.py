@@ -1,7 +1,5 @@
 """Portable file operations: detecting changes, locks, flushing a directory, and atomic replacement."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

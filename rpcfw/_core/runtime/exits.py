@@ -4,8 +4,6 @@ Such an exception fails the call but does not stop the server. Ctrl-C, or a sign
 ends the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import functools

@@ -4,8 +4,6 @@ asyncio stores the running loop for each native thread, which all greenlets shar
 like async code, for example to Django, and no second loop could run.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import functools

@@ -3,8 +3,6 @@
 A loop has no exit hooks, but it closes all unfinished async generators, each in a task of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

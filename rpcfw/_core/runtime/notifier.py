@@ -1,7 +1,5 @@
 """Lets tasks wait for a change, which other code signals by calling `notify`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -3,8 +3,6 @@
 While this process computes or is paused, it neither sends nor reads, so an ordinary timer would blame the peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

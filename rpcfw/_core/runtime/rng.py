@@ -1,7 +1,5 @@
 """Creates random number generators for jitter, sampling and IDs. On a simulated loop they are seeded."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Finds the running event loop, and the thread that the current code works for."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -4,8 +4,6 @@
 owner handles the failure. A connection attempt that outlives its first caller is an ordinary example.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 

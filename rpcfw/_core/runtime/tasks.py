@@ -1,7 +1,5 @@
 """Helpers for creating and cancelling the asyncio tasks that run request handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -4,8 +4,6 @@ Catching the error of a write is not enough. The text stays in the stream's buff
 when `multiprocessing` starts a process or Python exits.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

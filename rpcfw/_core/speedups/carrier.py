@@ -4,8 +4,6 @@ Creating a task costs more than a small call, so a task is reused if its handler
 *carrier*. It awaits a *relay*, an object from carriers.h that runs one handler after another.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import Context

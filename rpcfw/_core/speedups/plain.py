@@ -4,8 +4,6 @@ Most classes here are base classes: `Splitter` of `FrameReader`, `WriteBatcher` 
 `Dispatcher`, `Receiver` of `Session`, and `PollPause` of `BusyPoller`. The subclass handles all other cases.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import struct

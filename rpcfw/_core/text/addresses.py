@@ -1,7 +1,5 @@
 """Converts between the two forms in which users type an address: ``host:port`` and a URL."""
 
-from __future__ import annotations
-
 import re
 
 DEFAULT_ENDPOINT = "tcp://127.0.0.1:7000"

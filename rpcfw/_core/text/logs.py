@@ -3,8 +3,6 @@
 Method names, addresses and error messages can come from a peer. Unescaped, they could forge log lines (CWE-117).
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import textwrap

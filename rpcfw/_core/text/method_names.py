@@ -1,7 +1,5 @@
 """The spellings of a method's name that rpcfw prints, and therefore accepts from users."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Collection, Iterable

@@ -5,8 +5,6 @@ files decide which: `from corp.team.models import Order` names the enclosing pac
 Order` names a sibling module.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 import itertools

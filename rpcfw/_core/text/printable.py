@@ -4,8 +4,6 @@
 symbols of all scripts stay unchanged.
 """
 
-from __future__ import annotations
-
 _CONTROLS = [code for code in (*range(0x20), *range(0x7F, 0xA0)) if chr(code) not in "\t\n"]
 _REORDERING = [*range(0x202A, 0x202F), *range(0x2066, 0x206A)]
 """Characters that change the display order of text (Unicode Technical Report 36, section 2.4)."""

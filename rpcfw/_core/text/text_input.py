@@ -4,8 +4,6 @@
 an error with the line number. That error never quotes the text, which may be a secret. This module does not open files.
 """
 
-from __future__ import annotations
-
 import collections
 import io
 import json

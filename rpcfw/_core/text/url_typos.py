@@ -4,8 +4,6 @@ Any text is a valid label, so a second address or a misplaced option would silen
 read the URL as it was typed, so a percent-encoded character always passes.
 """
 
-from __future__ import annotations
-
 import re
 
 _SEPARATORS = {",": "a comma", ";": "a semicolon"}

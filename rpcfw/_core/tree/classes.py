@@ -3,8 +3,6 @@
 These functions take a class instead of a node, because they are also used for the classes of values.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import pathlib

@@ -4,8 +4,6 @@ pydantic only applies a class's decorated methods if it handles that class, and 
 whole field. Anywhere else, an invalid value would reach a method, or a hidden value would reach a caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

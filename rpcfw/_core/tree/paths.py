@@ -1,7 +1,5 @@
 """Finds the declared type of a part of a value, given the field names, keys and indexes that lead to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from rpcfw._core.tree.nodes import Node, Positions, Record, Union

@@ -4,8 +4,6 @@ Those descriptions depend on the order and the number of the parts, so these fun
 For any other purpose, use `Node.walk`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Any, Final, NewType

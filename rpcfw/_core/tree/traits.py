@@ -8,8 +8,6 @@ Most functions look at one node. Pass one to `Node.holds` to ask about everythin
     node.holds(is_array)
 """
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -4,8 +4,6 @@ A one-way call normally returns without suspending. In a loop of them, the event
 requests, nor read that the server is shutting down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import weakref

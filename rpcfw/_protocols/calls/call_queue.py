@@ -1,7 +1,5 @@
 """A FIFO queue for calls that exceed the server's limit on concurrent calls per connection."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import OrderedDict

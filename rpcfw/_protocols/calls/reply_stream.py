@@ -6,8 +6,6 @@ The call starts when the first item is requested, and ends when the iterator is 
 # A reader that is cancelled while waiting for an item may read again. Streams returned by middleware do not always
 # support this, so a separate task makes the call and fetches the first items for the reader.
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import weakref

@@ -17,8 +17,6 @@ its stream, that error ends the stream.
 The compiled core remembers a recognized token until the connection's metadata changes or one of its calls fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 

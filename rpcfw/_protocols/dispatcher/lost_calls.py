@@ -3,8 +3,6 @@
 An error's message can contain argument values or a token, so the log only has a fixed description of its code.
 """
 
-from __future__ import annotations
-
 from rpcfw._core.failures.details import UNKNOWN_ARGUMENT
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats

@@ -1,7 +1,5 @@
 """Limits how many one-way calls a pool accepts at once, so that they do not delay ordinary calls."""
 
-from __future__ import annotations
-
 _CALLS_PER_WORKER = 2
 """More one-way calls in a pool would delay ordinary calls, and fewer would leave its workers idle between calls."""
 _QUICK_S = 0.001

@@ -1,7 +1,5 @@
 """The interface for serving RPC methods over an additional protocol, such as HTTP."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Errors for results that do not match their declared type. The values are logged but not sent to the caller."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

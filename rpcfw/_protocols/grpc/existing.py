@@ -3,8 +3,6 @@
 A schema names a `_pb2` class in `message`, and describes it in `proto_messages` and `proto_files`.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import types

@@ -4,8 +4,6 @@ Each message has a prefix of five bytes: one for flags, where 1 means compressed
 transport may split the data anywhere, even inside a prefix.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import zlib

@@ -5,8 +5,6 @@ version. On a direct connection, the server's first answer settles this, and lat
 each call can reach another server. docs/reference/wire-format.md specifies the header.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ rpcfw can be mounted inside a *parent* application, such as FastAPI or Litestar.
 routing is rebuilt from the decoded path and the raw one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

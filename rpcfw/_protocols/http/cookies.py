@@ -1,7 +1,5 @@
 """`set_cookie`, which adds a Set-Cookie header to the response."""
 
-from __future__ import annotations
-
 import datetime
 import email.utils
 import http.cookies

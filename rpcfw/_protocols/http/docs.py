@@ -3,8 +3,6 @@
 # pyright: reportGeneralTypeIssues=false
 # Pyright puts the base's keyword-only fields before those of _DocumentCall, but msgspec puts them last.
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import html

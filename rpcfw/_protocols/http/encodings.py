@@ -1,7 +1,5 @@
 """Content negotiation: the encodings of request and response bodies, character sets and gzip."""
 
-from __future__ import annotations
-
 import codecs
 import functools
 import json

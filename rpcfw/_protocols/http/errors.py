@@ -4,8 +4,6 @@ An error can have a *public view*: a message, and sometimes a status and headers
 is only meant for the server's developers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final

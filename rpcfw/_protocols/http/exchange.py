@@ -1,7 +1,5 @@
 """`Exchange`, one HTTP request and its response, independent of the HTTP version and the server."""
 
-from __future__ import annotations
-
 import abc
 import itertools
 import re

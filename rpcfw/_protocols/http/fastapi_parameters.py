@@ -3,8 +3,6 @@
 FastAPI's classes are recognized by name, so FastAPI is never imported.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from typing import Any, Final

@@ -4,8 +4,6 @@ An *operation* is one verb and path of a method. Those with `is_proto` come from
 follow the conventions of grpc-gateway.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import re

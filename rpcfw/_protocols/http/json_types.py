@@ -4,8 +4,6 @@ The *members* of a type are the alternatives of a union, or else the type itself
 fields, such as a dataclass or a pydantic model.
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from rpcfw._core.hints.shape import Field, Shape

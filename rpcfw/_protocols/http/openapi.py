@@ -1,7 +1,5 @@
 """`openapi`, which describes services without starting a server."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`HttpOperation`, one way to call a method over HTTP. The router, the codec and the OpenAPI document all read it."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 Each connection is closed after one response, so that idle clients do not use up connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

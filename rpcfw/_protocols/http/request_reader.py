@@ -1,7 +1,5 @@
 """Parses HTTP/1.1 requests with httptools, and adds the size limits and framing checks that httptools lacks."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from typing import Final, Protocol

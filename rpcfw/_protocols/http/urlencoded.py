@@ -5,8 +5,6 @@ could stall the server with that: `parse_qsl` blocks the event loop for about 13
 which the default limits allow. This module takes about 0.1 s.
 """
 
-from __future__ import annotations
-
 import binascii
 import string
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Publishes where clients can get a token (RFC 9728), and selects the tools that a caller may use."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final

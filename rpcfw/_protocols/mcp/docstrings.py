@@ -1,7 +1,5 @@
 """Reads the descriptions of parameters from a docstring in the Google, NumPy or Sphinx style."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The decoders drop such fields, so that old servers accept new clients. But an ag
 would never learn that its value was lost.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import gc

@@ -1,7 +1,5 @@
 """Schedules the keepalives of all tool calls with one timer, because a timer for each would slow down quick calls."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import itertools

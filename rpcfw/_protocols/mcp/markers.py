@@ -1,7 +1,5 @@
 """The decorator that makes a method a tool."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, Final, overload

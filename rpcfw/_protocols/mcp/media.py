@@ -1,7 +1,5 @@
 """`Media`, and the conversion of results that contain it to MCP's content blocks."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Since revision 2026-07-28, each request names its revision. Clients of earlier revisions send ``initialize`` first.
 """
 
-from __future__ import annotations
-
 import base64
 import codecs
 import contextlib

@@ -1,7 +1,5 @@
 """`Mcp`, the server protocol that serves marked methods as tools."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import inspect

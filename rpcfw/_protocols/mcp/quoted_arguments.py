@@ -3,8 +3,6 @@
 Several clients drop `anyOf` from a tool's schema, and then quote every optional argument. A model cannot correct that.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

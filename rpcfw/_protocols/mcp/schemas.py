@@ -1,7 +1,5 @@
 """The input and output schemas of a tool. They are those of OpenAPI, in a form that all MCP clients can use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

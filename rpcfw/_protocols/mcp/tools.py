@@ -1,7 +1,5 @@
 """Describes a method as a tool, and converts its arguments and results. They have the same JSON as over HTTP."""
 
-from __future__ import annotations
-
 import json
 from types import GenericAlias
 from typing import Any

@@ -1,7 +1,5 @@
 """Takes apart a batch of stream items that cannot be decoded as a whole."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Annotated
 

@@ -6,8 +6,6 @@
 # Polling gains nothing if waking up is cheap, so this module compares wait times and CPU time with and without polling.
 # The module performs no I/O.
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import math

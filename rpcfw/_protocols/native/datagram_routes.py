@@ -5,8 +5,6 @@ of its name, or if the client's address has changed. An error does not show whic
 or an outage causes one too. Only an answer to a ping does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Sequence

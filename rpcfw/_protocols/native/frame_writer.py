@@ -9,8 +9,6 @@
 # views of unsent data, and they cannot be withdrawn. The final frame of such a request is therefore a copy, and is only
 # written if the call is still pending after the transport has sent the other chunks. Otherwise, the peer drops them.
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import deque

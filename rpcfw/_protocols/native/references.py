@@ -7,8 +7,6 @@ The receiver decodes such a message as soon as it arrives, or never. After the m
 in a SETTLE frame. The receiver releases the ones that it has not seen, such as those in the reply to a cancelled call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import enum

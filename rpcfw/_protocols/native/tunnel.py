@@ -4,8 +4,6 @@ The holder of a reference opens a tunnel to its owner, and runs the ordinary pro
 references and callbacks therefore get all call kinds, flow control and cancellation from the same code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

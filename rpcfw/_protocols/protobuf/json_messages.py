@@ -4,8 +4,6 @@ protobuf's own `json_format` is slow. So `reader_of` converts the common values,
 `json_format` if it has any others.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A *form* describes how a Python type maps to protobuf; see `forms.py`.
 Fields keep the order of their form's members, because `converter` pairs the two by position.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import re

@@ -1,7 +1,5 @@
 """The classes that code generated from .proto files uses. This module does not import protobuf."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import functools

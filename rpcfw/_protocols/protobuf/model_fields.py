@@ -13,8 +13,6 @@ If the peers have different versions of a model:
 - An unset field may arrive with the receiver's default instead of the sender's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -9,8 +9,6 @@ Each entry also has a *letter* for its protobuf type, in upper case if the field
 repeated. protobuf would read a field of another type, or a missing one, as zero.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ The built-in data of an untagged union usually names its member. If the data has
 name, the writer selects the best match.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple

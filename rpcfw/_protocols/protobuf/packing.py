@@ -1,7 +1,5 @@
 """Serializes, parses and packs single messages outside a call."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, Final

@@ -5,8 +5,6 @@ A *record* is any type with fields. A *writer* converts it to the keyword argume
 one per field. They are plain tuples, because those are the fastest to unpack.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import operator

@@ -4,8 +4,6 @@ A table has the same message as any other model, so most of its fields cannot ex
 these blank columns in two additional fields, `rpcfw_null` and `rpcfw_absent`, which `model_fields.py` defines.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

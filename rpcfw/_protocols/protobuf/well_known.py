@@ -1,7 +1,5 @@
 """Converts between Python values and protobuf's well-known types for time and for untyped data."""
 
-from __future__ import annotations
-
 import datetime
 import math
 import re

@@ -5,8 +5,6 @@ parser accepts an explicit zero. protobuf only writes one for a field with prese
 of their descriptor in which every singular field is optional. Messages of .proto files follow protobuf's own rules.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any, Final
 

@@ -1,6 +1,6 @@
 """`BlockingServer` and `BlockingRegistration`, the server API for programs without asyncio."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` would fail on the names under TYPE_CHECKING
 
 import math
 from types import TracebackType

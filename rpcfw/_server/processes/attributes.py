@@ -1,7 +1,5 @@
 """Reads and writes the attributes of a service and its classes, without running their descriptors."""
 
-from __future__ import annotations
-
 import annotationlib
 import contextlib
 import inspect

@@ -3,8 +3,6 @@
 They only raise an error when they are used, because the methods that run in the pool may never need them.
 """
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 

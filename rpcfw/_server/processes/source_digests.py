@@ -3,8 +3,6 @@
 A pool process imports modules from disk when it starts, which can be after a deployment has replaced the files.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import sys

@@ -4,8 +4,6 @@ A value is encoded as its declared type, which is fast and also converts rows an
 attributes and subclasses, and runs validators again. If that would change the value, it is pickled instead.
 """
 
-from __future__ import annotations
-
 import pickle  # noqa: TID251  # only between a server and its own pool, never for a peer's bytes
 from collections import deque
 from collections.abc import Callable, Collection, Iterator

@@ -4,8 +4,6 @@ An object is "exported" while a peer holds a reference to it. Its `@rpcfw.on_rel
 last use, although each server and client of the process only counts its own uses. `claim` describes one exception.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import os

@@ -4,8 +4,6 @@ A proxy belongs to the event loop that received it. A blocking client has its ow
 another one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Runs the calls of a grpcio servicer: its interceptors, its threads and its streams."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

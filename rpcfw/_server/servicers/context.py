@@ -4,8 +4,6 @@ Existing servicers and interceptors must run unchanged, so the public methods im
 between its sync and async servers. `calls.py` uses the private ones to run the call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import ipaddress

@@ -9,8 +9,6 @@ never sees that end. This common cleanup would then skip its last line, so its `
         sessions.remove(peer)
 """
 
-from __future__ import annotations
-
 import asyncio
 import types
 from collections.abc import AsyncIterator, Coroutine, Generator

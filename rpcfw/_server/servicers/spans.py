@@ -4,8 +4,6 @@ The instrumentation replaces `grpc.server` and `grpc.aio.server` with functions 
 an rpcfw server is not created by either, so it would silently lose its spans.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Sequence

@@ -5,8 +5,6 @@ one thread. Its unary calls and its streams therefore use one pool. It is separa
 streams cannot stall other services.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import queue

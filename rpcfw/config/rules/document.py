@@ -1,7 +1,5 @@
 """Lists the rules of one document individually, so that two versions of it can be compared."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterator

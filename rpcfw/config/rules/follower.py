@@ -1,7 +1,5 @@
 """Keeps the traffic rules up to date for the clients and servers of one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import os

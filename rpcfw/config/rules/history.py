@@ -8,8 +8,6 @@ then *retain* the last rules that they read, and keep applying them. If the hist
 the source for a new one, so these processes record their retained rules here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

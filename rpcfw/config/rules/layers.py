@@ -5,8 +5,6 @@ therefore split into single rules, identified by target, kind and key, and an in
 layer is the name and the document of one source.
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import os

@@ -12,8 +12,6 @@ Without such a record, an edit still fails if a surviving history or a `cache` f
 emptied or truncated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Decides which instances and methods a rule selects, and explains the rules that select none."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

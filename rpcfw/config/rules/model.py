@@ -4,8 +4,6 @@ A table without the `rpcfw.rules.` prefix belongs to your application. If its en
 processes and `rpcfw rules` warn that they do not apply.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Literal, Self
 

@@ -8,8 +8,6 @@ A canary at 0% is "rolled back": its nodes are excluded, and the other, "stable"
 a "preview", a route or tag that has only ever selected canary nodes, and is therefore meant to reach them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`TrafficRules`, which connects stored rules to clients, and applies their rate limits on servers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

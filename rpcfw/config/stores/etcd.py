@@ -1,7 +1,5 @@
 """A configuration document in etcd. Requires the `rpcfw[etcd]` extra."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any, Self

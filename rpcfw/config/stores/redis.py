@@ -3,8 +3,6 @@
 The key is polled, because Redis disables keyspace notifications by default.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any, Self

@@ -7,8 +7,6 @@ A key that is deleted on purpose removes its settings. A key that is "lost", bec
 error instead, so that readers keep the last version.
 """
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import contextlib

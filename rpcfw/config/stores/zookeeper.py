@@ -1,7 +1,5 @@
 """A configuration document in ZooKeeper. Requires the `rpcfw[zookeeper]` extra."""
 
-from __future__ import annotations
-
 from typing import Any, Self
 
 from rpcfw.config.stores.store import StoredValue, StoreSource, key_of, parsing

@@ -13,8 +13,6 @@ The comparison ignores the names of classes. Two members of an untagged union th
 their data is the same, such as a `UUID` and its text.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

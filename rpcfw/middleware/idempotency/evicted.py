@@ -1,7 +1,5 @@
 """Remembers the keys that a full store has evicted, so that their calls do not run again."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from hashlib import blake2b

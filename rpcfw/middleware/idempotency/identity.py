@@ -3,8 +3,6 @@
 A key of type `bytes` does not match across protocols.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Mapping

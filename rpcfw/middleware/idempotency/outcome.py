@@ -4,8 +4,6 @@ An `int` in a `float` field of a dataclass is `2` in the first JSON response, an
 if the text must be identical.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

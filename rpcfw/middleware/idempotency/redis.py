@@ -5,8 +5,6 @@ A lease only decides whether duplicates keep waiting. Unlike in AWS Lambda Power
 run again, because the owner may have finished its work or may only be paused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -4,8 +4,6 @@ A record is a hash with `format`, `owner` (a token for one attempt), `lease` (it
 clock) and, when the call has ended, `outcome`. Every script is safe to repeat, and to run after its sender timed out.
 """
 
-from __future__ import annotations
-
 # KEYS[1] is a hash whose `since` is the time since which no record can have been lost. Its `state` combines Redis's run
 # ID, replication ID and eviction count. A restart, a failover or an eviction changes one of those values, and a flush
 # deletes the hash. In each case, `complete_since` resets `since` to the current time.

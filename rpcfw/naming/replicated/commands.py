@@ -4,8 +4,6 @@ Stored logs and members that are not upgraded yet lack a new field, so it needs 
 must not ignore a change, increase `FORMAT`. Every leader records the format in its first command.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from rpcfw.naming.interface import Claim

@@ -3,8 +3,6 @@
 Clients do not use it; they call `NameService` on any member. The names and fields here are part of the protocol.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Protocol
 

@@ -4,7 +4,7 @@ Renewals are kept in memory and not logged, so they need no disk write. A new le
 lease, so no healthy server is removed after an election.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` would fail on the names under TYPE_CHECKING
 
 import asyncio
 import contextlib

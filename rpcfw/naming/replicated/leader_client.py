@@ -1,6 +1,6 @@
 """Sends a member's requests to the current leader."""
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` would fail on the names under TYPE_CHECKING
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping

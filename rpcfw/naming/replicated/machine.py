@@ -4,8 +4,6 @@ Every member applies the same commands in the same order. This module therefore 
 ends through a command. Only the leader tracks renewals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -5,7 +5,7 @@ the lists as possibly incomplete. A stale list is better than none, because clie
 and name lookups go through the leader.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` would fail on the names under TYPE_CHECKING
 
 import asyncio
 import contextlib

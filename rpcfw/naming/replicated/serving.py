@@ -1,7 +1,5 @@
 """`serve`, which assembles one member of a replicated registry and validates its data directory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import AsyncIterator, Mapping, Sequence

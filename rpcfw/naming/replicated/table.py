@@ -3,8 +3,6 @@
 The table can be saved in a Raft snapshot. Leases are only removed by commands in the Raft log.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 

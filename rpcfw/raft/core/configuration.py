@@ -4,8 +4,6 @@ A configuration is immutable and is replaced through a log entry. See section 6 
 Ousterhout, 2014) for joint consensus, and section 4.2.1 of the thesis (Ongaro, 2014) for learners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

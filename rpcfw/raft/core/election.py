@@ -1,7 +1,5 @@
 """Leader election (sections 5.2 and 5.4.1 of the Raft paper) and pre-vote (section 9.6 of the thesis)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from rpcfw.raft.core.messages import RequestVote, VoteReply

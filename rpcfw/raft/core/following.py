@@ -3,8 +3,6 @@
 See "AppendEntries RPC" in figure 2 of the Raft paper, and section 7 for snapshots.
 """
 
-from __future__ import annotations
-
 from rpcfw.raft.core.messages import (
     AppendEntries,
     AppendReply,

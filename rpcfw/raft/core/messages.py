@@ -4,8 +4,6 @@ Names follow figure 2 of the Raft paper. Every message carries its sender's term
 message with its receiver. Heartbeats are separate messages so that their replies do not wait for a slow disk.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from rpcfw.raft.core.configuration import Configuration

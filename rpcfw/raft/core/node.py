@@ -5,8 +5,6 @@ for a given seed and input order. Based on Ongaro and Ousterhout, "In Search of 
 (2014), and Ongaro's thesis "Consensus: Bridging Theory and Practice" (2014).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from enum import Enum

@@ -1,7 +1,5 @@
 """Protocol options and the exceptions that a node raises."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -5,8 +5,6 @@ pipelines messages without waiting (section 10.2.1 of Ongaro's thesis). A follow
 receives a snapshot.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from enum import Enum
 

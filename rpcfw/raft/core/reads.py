@@ -4,8 +4,6 @@ A leader may have been replaced without knowing it. It therefore records its com
 a heartbeat round, and serves the read once that index is applied. Concurrent reads share one round.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from rpcfw.raft.core.ready import ReadIndex

@@ -1,7 +1,5 @@
 """The input and output of a node: `Stored` is loaded from disk, and `Ready` lists the work for the driver."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from rpcfw.raft.core.configuration import Configuration

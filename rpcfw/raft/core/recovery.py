@@ -23,8 +23,6 @@ does not count towards a majority until it has caught up with the leader. The sa
 # No committed entry is lost as long as at most half of the voters are recovering. A leader can be elected whenever a
 # majority is online and not recovering. Commands and membership changes wait for such a majority (see `leadership`).
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 The roles modify this state and make all decisions. See "State" in figure 2 of the Raft paper.
 """
 
-from __future__ import annotations
-
 import random
 
 from rpcfw.raft.core.log import Log

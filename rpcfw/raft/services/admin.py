@@ -1,7 +1,5 @@
 """The service that `rpcfw raft` calls to inspect and operate a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -5,8 +5,6 @@ Members can differ in their state although all their results have been equal. To
 parts that covers the whole state. It is spread over time, so that it takes only a small share of the CPU.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

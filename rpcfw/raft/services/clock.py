@@ -4,8 +4,6 @@ While `now()` is ahead of the clocks, a restarted leader does not count the time
 restart. Leases then last longer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

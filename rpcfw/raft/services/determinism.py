@@ -3,8 +3,6 @@
 Like Temporal's replay tests, it records a history and runs it again. It uses state machines directly, without Raft.
 """
 
-from __future__ import annotations
-
 import os
 import pkgutil
 import reprlib

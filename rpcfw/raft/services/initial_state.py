@@ -1,7 +1,5 @@
 """Checks that the state of a replicated service behaves the same after it is restored from a snapshot."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools

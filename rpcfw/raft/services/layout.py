@@ -8,8 +8,6 @@ value that is not None.
 The same tree of columns also divides a large value into pieces, so that checking it does not block the event loop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import operator
 import zlib

@@ -4,8 +4,6 @@ A checksum has 8 bytes: a tag for the command and its result type (3), the kind 
 (4). Values with different tags come from different versions of a service, and cannot be compared.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -5,8 +5,6 @@ so that the retry can at least be rejected. A stub generates a random key for ea
 one.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 StoredOutcome = tuple[float, str, bytes]

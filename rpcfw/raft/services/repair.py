@@ -9,8 +9,6 @@ state has had its type, so members with equal origins have comparable states. A 
 which state to use. An obstacle is an error that prevents it from applying its log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

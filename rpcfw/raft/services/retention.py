@@ -5,8 +5,6 @@ only write to the attributes that were removed with it. The object may also move
 A member therefore holds on to it, and each snapshot records where it is now.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Container, Generator, Iterator, Set
 from itertools import chain, filterfalse, groupby

@@ -4,8 +4,6 @@ A checksum covers the encoding of a value, so a correction of the codec can look
 replays a stored log, and during a rolling upgrade. `tests/raft/test_checksums.py` detects such a change.
 """
 
-from __future__ import annotations
-
 from collections import UserList, deque
 from collections.abc import Container, Mapping, Set, ValuesView
 

@@ -15,8 +15,6 @@ otherwise. It finds a value that cannot be saved within seconds in a small state
 The member reports the value in `rpcfw raft status` until you correct it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -8,8 +8,6 @@ The garbage collector is off while a member saves its state. Only an attribute t
 encoded in parts, so another large attribute can hold the GIL for longer.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping, MutableMapping, MutableSequence, Sequence
 from itertools import islice

@@ -5,8 +5,6 @@ fails, the previous result is kept. This module schedules lookups. The `lookup` 
 `endpoints` module converts the records to endpoints.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

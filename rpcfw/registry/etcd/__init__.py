@@ -5,7 +5,7 @@ The `lease` module registers servers, and the `watch` module tracks changes. Key
 --prefix`. Requires the `rpcfw[etcd]` extra, whose dependencies are imported when the first registry is created.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` would fail on the names under TYPE_CHECKING
 
 import asyncio
 import base64

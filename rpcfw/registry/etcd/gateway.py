@@ -5,8 +5,6 @@ the cause (see `errors`). The `lease` and `watch` modules interpret the response
 numbers as strings and keys as base64; see "gRPC gateway" in the etcd 3.4 documentation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Builds and parses the etcd keys of registrations, which have the form `prefix/service/address`."""
 
-from __future__ import annotations
-
 from urllib.parse import quote, unquote
 
 from rpcfw.registry.etcd.gateway import base64_of

@@ -4,8 +4,6 @@ etcd deletes the keys when the lease expires. If another process registers an ex
 process's lease. This module therefore only deletes keys that are still attached to the current process's lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from math import ceil
 from typing import Any

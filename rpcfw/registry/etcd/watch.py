@@ -7,8 +7,6 @@ again. The range is also polled, in case the watch has stopped silently.
 See "KV API guarantees" and "Interacting with etcd: watch historical changes of keys" in the etcd documentation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -3,8 +3,6 @@
 Conditions and duplicates follow "EndpointSlices" in the Kubernetes documentation, and kube-proxy.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import defaultdict
 from collections.abc import Collection, Mapping

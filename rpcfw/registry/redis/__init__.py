@@ -5,7 +5,7 @@ announced on a pub/sub channel. Requires the `rpcfw[redis]` extra, whose depende
 registry is created. Redis Cluster is not supported, because the scripts use keys from several hash slots.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # `inspect.signature` would fail on the names under TYPE_CHECKING
 
 import asyncio
 import functools

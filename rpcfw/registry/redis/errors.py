@@ -1,7 +1,5 @@
 """Translates Redis errors and connection errors into actionable messages."""
 
-from __future__ import annotations
-
 import errno
 import re
 

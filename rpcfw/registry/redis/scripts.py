@@ -10,8 +10,6 @@ All times come from the server's TIME command, in milliseconds, so client clocks
 their content. Redis expiry notifications are unreliable, so watchers use the expiry times to schedule their next read.
 """
 
-from __future__ import annotations
-
 _NOW = """
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)

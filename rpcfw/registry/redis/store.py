@@ -6,8 +6,6 @@ retries are disabled because the callers retry failed requests.
 If the Sentinel user may not subscribe to `+switch-master`, rpcfw polls for a failover every two seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

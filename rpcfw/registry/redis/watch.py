@@ -5,8 +5,6 @@ flush, known registrations are kept for one lease period to give servers time to
 leases that expired during an outage or a failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

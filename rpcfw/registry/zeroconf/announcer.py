@@ -6,8 +6,6 @@ because one announcement renews a registration for all clients, whereas each cli
 This module verifies that multicast works by checking that this process receives its own announcements.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

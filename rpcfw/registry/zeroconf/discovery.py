@@ -1,7 +1,5 @@
 """The background task that asks the network for servers, and expires the registrations that are not renewed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

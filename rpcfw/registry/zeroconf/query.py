@@ -14,8 +14,6 @@ unicast responses) and 7.1 (known answers).
 # zeroconf exports its DNS classes at the top level but omits them from __all__, so type checkers report them.
 # pyright: reportPrivateImportUsage=false
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -7,8 +7,6 @@ are parsed strictly and limited in size. A server's address comes only from its 
 See RFC 6763, sections 6 (TXT) and 7 (names), and RFC 6762, section 10 (TTLs).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import ipaddress

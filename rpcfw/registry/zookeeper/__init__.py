@@ -4,8 +4,6 @@ The `nodes` module registers servers, `watch` tracks changes, and `layouts` defi
 `rpcfw[zookeeper]` extra, which is imported when the first registry is created.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import re

@@ -1,7 +1,5 @@
 """The `LeaseStore` for ZooKeeper. Each registration is an ephemeral node, and the session is its lease."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Collection
 

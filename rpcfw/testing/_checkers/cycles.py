@@ -3,8 +3,6 @@
 # The graph only stores node numbers and edge types; the `list_append` module maps them to transactions. The cycle types
 # are from Adya's thesis (1999, section 3.3). Components are found with an iterative version of Tarjan's algorithm.
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The checkers decide whether a history is consistent. The format is modelled on J
 its return on the same line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -4,8 +4,6 @@
 # transactions are derived from that order. Based on Elle (Kingsbury and Alvaro, VLDB 2020) and Adya's thesis (1999).
 # The `cycles` module finds dependency cycles.
 
-from __future__ import annotations
-
 import enum
 import itertools
 from collections import defaultdict

@@ -5,8 +5,6 @@ for linearizability", 2017). A `Model` describes the object. The `linearizabilit
 results.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Iterable, Iterator
 from typing import NamedTuple, Protocol

@@ -3,8 +3,6 @@
 The model describes sequential operations. The `ordering` module handles concurrent operations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Any, NamedTuple, cast
 

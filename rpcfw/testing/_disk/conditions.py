@@ -1,7 +1,5 @@
 """The latencies, failure rates and capacity of a simulated disk. `Disk` and `SimStorage` apply them."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from collections.abc import Callable

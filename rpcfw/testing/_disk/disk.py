@@ -3,8 +3,6 @@
 # It uses no event loop, clock or real files. The crash model follows Pillai et al., "All File Systems Are Not Created
 # Equal" (OSDI 2014), for a file system that journals directory changes in order and guarantees no other ordering.
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -3,8 +3,6 @@
 The `disk` module handles file names and open files.
 """
 
-from __future__ import annotations
-
 import random
 from typing import NamedTuple
 

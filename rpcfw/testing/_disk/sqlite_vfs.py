@@ -3,8 +3,6 @@
 Files and directories are synced as in SQLite's own Unix VFS (os_unix.c).
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import errno

@@ -3,8 +3,6 @@
 Each step takes simulated time, so a crash can occur between any two steps, such as between a write and its sync.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Any

@@ -3,8 +3,6 @@
 The duplicate is a new call with the same arguments and metadata, not a copy of the bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import math

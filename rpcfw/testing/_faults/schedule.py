@@ -4,8 +4,6 @@
 parsed again without loss.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import random

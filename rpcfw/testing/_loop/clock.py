@@ -3,8 +3,6 @@
 The current host is a context variable, which tasks, timers and callbacks inherit from the code that created them.
 """
 
-from __future__ import annotations
-
 import contextvars
 from typing import Protocol
 

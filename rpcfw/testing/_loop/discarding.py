@@ -4,8 +4,6 @@
 # Python has no API for skipping it, but cannot enter a function or resume a coroutine at the recursion limit. The
 # objects are therefore released at that stack depth.
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@ access are not affected.
 # The loop's own methods are handled in `refusals`. Modelled on BlockHound and blockbuster, which detect blocking calls
 # on real event loops.
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

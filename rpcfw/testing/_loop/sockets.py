@@ -1,7 +1,5 @@
 """The networking methods of the simulated event loop, such as `create_connection`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

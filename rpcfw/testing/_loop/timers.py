@@ -3,8 +3,6 @@
 Timers that are due at the same time fire in the order they were added.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import heapq

@@ -4,8 +4,6 @@ The loop, the network and the hosts record events. The digest covers all of them
 memory. Modelled on the trace hashes of FoundationDB's simulator (Zhou et al., SIGMOD 2021, section 4).
 """
 
-from __future__ import annotations
-
 import collections
 import hashlib
 import re

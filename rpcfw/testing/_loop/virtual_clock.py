@@ -3,8 +3,6 @@
 It has no network or hosts. Use a `Simulation` if you need those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any
 

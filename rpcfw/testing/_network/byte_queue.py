@@ -1,7 +1,5 @@
 """`ByteQueue`, the buffer of a simulated socket. Data is stored in chunks and only copied when chunks are joined."""
 
-from __future__ import annotations
-
 from collections import deque
 
 Data = bytes | memoryview

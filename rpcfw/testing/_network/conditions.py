@@ -3,8 +3,6 @@
 `Medium` applies them. Latencies measured in data centres and on the internet are roughly log-normal.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import random

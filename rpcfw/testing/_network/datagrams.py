@@ -3,8 +3,6 @@
 A datagram can be lost, duplicated or reordered. Datagrams that do not fit into the receiver's buffer are dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -3,8 +3,6 @@
 # Protocol callbacks run in the context of the code that opened or accepted the connection. Only one is scheduled at a
 # time, so shuffling the ready queue cannot reorder them. Lower layers simulate loss and delay.
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

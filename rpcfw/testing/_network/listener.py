@@ -3,8 +3,6 @@
 It creates a protocol and a `SimLink` for each connection, in the context of the code that started the server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket as sockets
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 # It only deals with hosts, the conditions between them, and packets. Ports, connections and payloads are in the layers
 # above. All times are global, unaffected by clock drift.
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

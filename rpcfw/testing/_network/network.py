@@ -5,8 +5,6 @@ unchanged, using simulated host names. It never opens a real socket or uses a re
 simulated network (Zhou et al., SIGMOD 2021) and on madsim.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import ipaddress

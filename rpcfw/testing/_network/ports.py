@@ -1,7 +1,5 @@
 """Tracks the bound ports of a simulated host and their owners. TCP and UDP have separate tables."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 timer from RFC 6298 and without congestion control.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import errno

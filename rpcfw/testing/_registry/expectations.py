@@ -3,8 +3,6 @@
 Every wait has a timeout, and fails with an `AssertionError` that describes the actual state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ There is one store for each event loop, so that tests with different seeds share
 `rpcfw.registry.memory`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 

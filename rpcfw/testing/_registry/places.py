@@ -3,8 +3,6 @@
 An environment provides the registry's backend, and methods to connect to it and to simulate failures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 

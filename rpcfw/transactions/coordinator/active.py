@@ -10,8 +10,6 @@ attempt, and an instance only updates its own rows, so a late event or a retried
 attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Sequence

@@ -1,7 +1,5 @@
 """Retries a coordinator's message until the branch replies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

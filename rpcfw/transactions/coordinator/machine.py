@@ -7,8 +7,6 @@ A *scheme* is a transaction protocol, such as saga or TCC. Its `step` makes the 
 events that all schemes treat alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, Protocol
 

@@ -4,8 +4,6 @@ A core schema is the nested dict from which pydantic builds a validator and a se
 annotation; see `rpcfw._core.tree`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Annotated, Any

@@ -13,8 +13,6 @@ If a serializer reorders a list of models, items with equal values can arrive wi
 Reorder the list before you send it instead.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """The errors that codecs raise."""
 
-from __future__ import annotations
-
 import re
 
 

@@ -1,7 +1,5 @@
 """Combines the functions that codecs are made of. Each takes one value, and returns its converted form."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Creates instances of dataclasses and similar classes from values that have already been validated."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

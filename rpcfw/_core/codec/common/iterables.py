@@ -7,8 +7,6 @@ model at the same time can each get a part of them. The receiver gets pydantic's
 item when it is read.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from typing import Any

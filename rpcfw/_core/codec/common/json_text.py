@@ -6,8 +6,6 @@ JSON text, which has no such marks, so its unset fields are left out of the text
 A union member's tag, and a field whose value differs from its default, arrive as set.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Splits an encoded msgpack map or array into its encoded items, without decoding them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -4,8 +4,6 @@ Requests, results and stored data share their converters. A result may be a dict
 that breaks a constraint, but an argument may not.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 
 from rpcfw._core.codec.common.functions import Convert

@@ -1,7 +1,5 @@
 """Builds pydantic validators from modified schemas."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from rpcfw._core.codec.common.core_schemas import Schema, SchemaCopier

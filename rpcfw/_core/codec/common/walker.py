@@ -4,8 +4,6 @@ A type is given as a `Node`; see `rpcfw._core.tree`. A walker visits the type on
 applied to many values. `same` is the identity function, which means that there is nothing to convert.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import ClassVar
 

@@ -4,8 +4,6 @@ msgspec only stops at the end of the C stack, after tens of thousands of levels.
 as `repr`, take a time that grows with the square of its depth.
 """
 
-from __future__ import annotations
-
 import msgpack
 
 from rpcfw._core.codec.common.functions import Buffer, Convert

@@ -3,8 +3,6 @@
 Only Linux provides the numbers. Reading them takes about 0.3 ms, so it is only done before an expensive message.
 """
 
-from __future__ import annotations
-
 import pathlib
 import re
 import sys

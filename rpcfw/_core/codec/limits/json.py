@@ -4,8 +4,6 @@ A short document can need a lot of memory once it is decoded. Its *price* is an 
 `bounds` has the limits, and `costs` has the prices for each type.
 """
 
-from __future__ import annotations
-
 import array
 import contextlib
 import itertools

@@ -4,8 +4,6 @@ A short message can need a lot of memory once it is decoded. Its *price* is an e
 `bounds` has the limits, and the `CostModel` of a type has its prices.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import sys

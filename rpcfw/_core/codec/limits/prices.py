@@ -5,8 +5,6 @@ describes one part of that type; see `costs`. The message is visited level by le
 the contents of some values to the level below.
 """
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Callable, Iterator
 

@@ -6,8 +6,6 @@ write those, so the row holds their built-in data for the duration of each flush
 This module imports SQLAlchemy, so it is only imported once a table is received.
 """
 
-from __future__ import annotations
-
 import datetime
 import json
 from typing import Any, Final

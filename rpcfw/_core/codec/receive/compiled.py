@@ -5,8 +5,6 @@ Fields of models may also have constraints, or types such as enums and dates, wh
 They may also be dicts with text keys, or have validators that receive only the validated value.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import enum

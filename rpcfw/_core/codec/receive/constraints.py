@@ -9,8 +9,6 @@ A validator such as `BeforeValidator` receives the input. If the type that it an
 the defaults of their unset fields are validated too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import functools

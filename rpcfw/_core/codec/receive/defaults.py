@@ -13,8 +13,6 @@ is returned over HTTP, as in FastAPI. No protocol can send an unset sentinel tha
 output.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import math

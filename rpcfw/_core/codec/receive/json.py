@@ -15,8 +15,6 @@ If the validator of a `Decimal` reads the input, it receives a number as a float
 float would change the digits, as for 1.10.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ A field of a pydantic model is *unset* if it is not in the sender's `model_field
 `common.marks`. A `Node` is a parsed type annotation; see `rpcfw._core.tree`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import graphlib

@@ -4,8 +4,6 @@ A core schema is the nested dict with which pydantic describes a type. Unlike th
 the effective defaults, aliases and configuration of every nested class.
 """
 
-from __future__ import annotations
-
 import functools
 
 from rpcfw._core.codec.common.core_schemas import (

@@ -8,8 +8,6 @@ not, because the database may hold older values. Its constraints are only checke
 the program's validators.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import decimal

@@ -1,7 +1,5 @@
 """Finds the part of a value that an encoder has rejected, because the encoder's own error does not say where it is."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 import math

@@ -11,8 +11,6 @@ its parts, down to the scalars, has its declared class. That is usually true, an
 A writer that tests each class as it writes may try a value first. It must leave any mismatch to the gate.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 A *stand-in* is a dict, an ORM row or another object that is passed in place of the declared class.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 

@@ -8,8 +8,6 @@ A row is *unrelated* if it has none of the declared fields, such as ``{"price": 
 defaults, pydantic and msgspec accept an unrelated row, but rpcfw must reject it.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Mapping, Sized
 

@@ -4,8 +4,6 @@ For example, a method that is declared to return `User` may return an ORM row. A
 it is not in `model_fields_set`. In built-in data, its name then has a *mark*; see `common.marks`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import enum

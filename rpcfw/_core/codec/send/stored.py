@@ -20,8 +20,6 @@ These values are exceptions:
 - A serializer inside `Json[...]` always runs. `in_process` therefore pickles such arguments if it can.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import functools

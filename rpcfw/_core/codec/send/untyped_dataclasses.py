@@ -4,8 +4,6 @@ msgspec writes any dataclass itself, without calling a hook, so it would send th
 here runs on the data for an encoder, in which the dataclasses with declared types have already been serialized.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import sys

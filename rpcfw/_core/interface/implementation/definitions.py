@@ -1,7 +1,5 @@
 """Finds every definition of a remote method: in its interface, its class, their bases, and under decorators."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ Otherwise both would run, and a validator that converts euros to cents would do 
 the explicit way is to use one object in both places.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Set

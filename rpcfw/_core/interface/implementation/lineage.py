@@ -4,8 +4,6 @@ If an object also serves a base service, `Inherited.extensions` links each base 
 safeguards then apply too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import inspect

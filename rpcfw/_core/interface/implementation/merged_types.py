@@ -10,8 +10,6 @@ Names in this module:
 - A "note" is one item of `Annotated` metadata.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import datetime

@@ -4,8 +4,6 @@ A provider is the function in `Depends(provider)` or `guard(provider)`. It recei
 against the method's types, so it must not expect anything stricter.
 """
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compares details for `rpcfw check`: the names of enum members, and the rules from `rules`."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ number. The *outline* of a method therefore has the names of its parameters and 
 It is much smaller than a schema, and each name in it is replaced with a short digest.
 """
 
-from __future__ import annotations
-
 import base64
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Infers which side of a connection implements each service, so that a report names the side that a change affects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ and that call could not be resent. The client therefore sends empty settings, wh
 Unlike pings, settings are not limited by a gRPC server's policy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

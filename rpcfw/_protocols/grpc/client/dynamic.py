@@ -4,8 +4,6 @@ A message is a dict, an enum value is its name, and an absent field is omitted. 
 parameters of its method, unless the method takes a stream of requests.
 """
 
-from __future__ import annotations
-
 import array
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Converts call metadata to gRPC request headers, and response headers to reply metadata."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Fetches the services of a gRPC server and their schemas with server reflection."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import graphlib

@@ -3,8 +3,6 @@
 The schema also contains the descriptors, so that any process can create the codecs from it.
 """
 
-from __future__ import annotations
-
 import base64
 import inspect
 from collections.abc import Mapping

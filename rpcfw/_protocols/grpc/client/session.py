@@ -12,8 +12,6 @@ While the session may not ping, it assumes that the server is alive. The URL opt
 policies. An rpcfw server allows pings at any rate (`allows_pings`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

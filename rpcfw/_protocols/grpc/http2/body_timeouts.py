@@ -8,8 +8,6 @@ therefore has two deadlines, and each `MIN_BODY_RATE` bytes extend a deadline by
   size is limited, so a client cannot keep a request open with an endless stream or with further requests.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Iterable

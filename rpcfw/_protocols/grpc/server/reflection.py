@@ -1,7 +1,5 @@
 """Answers the requests of gRPC server reflection with the descriptors of a server's services."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 Their calls run the methods of `rpcfw.Health` and `rpcfw.Reflection`, so middleware and access rules apply to them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, ClassVar, cast

@@ -1,7 +1,5 @@
 """The descriptors of gRPC's health checking and reflection services, which match their .proto files."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The less common forms of a request: Connect's GET, Connect on the path of a JSON route, and Dubbo's Java names."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

@@ -9,8 +9,6 @@ A suspended call without a deadline stays in the core until its connection reads
 timeouts, or until the server shuts down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math

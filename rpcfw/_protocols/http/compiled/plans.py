@@ -13,8 +13,6 @@ The ordinary parser, policy and gateway examine each outline once for each opera
 `RequestPlan`. If one of them would reject the request, there is no plan, and the request takes the Python path.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import functools

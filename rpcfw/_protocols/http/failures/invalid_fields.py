@@ -4,8 +4,6 @@ The decoders stop at the first error to limit their memory. If a request is smal
 so that the entries are those that FastAPI reports.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """The parameters in a request body that is JSON, msgpack or a custom encoding."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final

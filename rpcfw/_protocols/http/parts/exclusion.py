@@ -3,8 +3,6 @@
 As in FastAPI, only the fields of classes are omitted. None stays in a list, and as the value of a dict.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 

@@ -1,7 +1,5 @@
 """The parameters in an HTML form. `rpcfw._protocols.http.forms` splits the request body into its parts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The path of an operation, and the parameters in it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

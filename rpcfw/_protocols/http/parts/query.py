@@ -1,7 +1,5 @@
 """The parameters in a query string. The fields of a form are read in the same way, so `form` builds on this module."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """The successful response of an operation: its status, its media type, and the lines of its server-sent events."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import re

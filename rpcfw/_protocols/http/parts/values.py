@@ -1,7 +1,5 @@
 """Converts the values in a request to JSON, so that one decoder validates them wherever they were sent."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import functools

@@ -4,8 +4,6 @@ A browser asks for permission with a *preflight* request before most cross-site 
 form or plain text. Those requests are checked here instead. A policy is *open* if its origins include ``"*"``.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import re

@@ -1,7 +1,5 @@
 """Selects the methods that a server offers over HTTP or gRPC."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

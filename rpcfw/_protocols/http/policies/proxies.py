@@ -1,7 +1,5 @@
 """Reads the caller's address and scheme from the headers of trusted reverse proxies."""
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import re

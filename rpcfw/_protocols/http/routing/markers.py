@@ -1,7 +1,5 @@
 """The decorators that give a method a REST route, such as ``@rpcfw.http.get("/orders/{order_id}")``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, TypedDict, Unpack
 

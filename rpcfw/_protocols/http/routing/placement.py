@@ -1,7 +1,5 @@
 """Decides which part of a request holds each parameter of a REST route. The rules are those of FastAPI."""
 
-from __future__ import annotations
-
 import dataclasses
 import warnings
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Finds the operation for the verb and path of a request."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from urllib.parse import unquote

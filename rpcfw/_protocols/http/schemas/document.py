@@ -1,7 +1,5 @@
 """Builds the OpenAPI 3.1 document of a set of services from their HTTP operations."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import re

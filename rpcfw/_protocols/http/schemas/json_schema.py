@@ -6,8 +6,6 @@ The name of a definition depends on which others exist, so references are placeh
 until `Schemas.resolve` replaces them.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import datetime

@@ -3,8 +3,6 @@
 A class keeps one schema for all responses, as in FastAPI, so that generated clients have one class for it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Describes protobuf's JSON mapping of a message in JSON Schema. This module does not import protobuf."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Asks pydantic for the JSON Schema of its models and types. Importing this module imports pydantic."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Any

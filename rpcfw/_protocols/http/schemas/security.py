@@ -1,7 +1,5 @@
 """The security schemes of the OpenAPI document, which are declared by the application or follow from its `Login`."""
 
-from __future__ import annotations
-
 import copy
 import json
 import re

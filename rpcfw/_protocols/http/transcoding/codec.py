@@ -4,8 +4,6 @@ A ``google.api.http`` rule spreads the fields of one request message over the pa
 Here, a nested field such as ``book.name`` is a list of the field descriptors that lead to it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

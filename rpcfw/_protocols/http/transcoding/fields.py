@@ -1,7 +1,5 @@
 """Reads the fields of protobuf messages from URLs, and writes messages as JSON, with grpc-gateway's conventions."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import json

@@ -4,8 +4,6 @@ A variable of a rule can span several segments, as in ``/v1/{name=shelves/*/book
 support. So each wildcard becomes a path parameter of its own, and `path_fields` joins their values again.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import re

@@ -1,7 +1,5 @@
 """Describes the routes that use protobuf's JSON in the OpenAPI document."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Manages a server's client connections: accepts them, checks them about once a second, and closes them."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable, Iterator, Sized

@@ -5,8 +5,6 @@ the client decodes them. A server needs to know both earlier, for example before
 module, a `Node` describes a declared type, and `Found` is a list of (object, interface) pairs.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -3,8 +3,6 @@
 If there is no memory for a message, it is read and discarded. Only its call fails, and the connection stays open.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rpcfw._core.budget import LARGE_BYTES, Budget, EarlyMemory

@@ -7,8 +7,6 @@ rpcfw compresses messages of at least 64 KiB, in parts of up to 64 KiB. If a par
 and the next 1 MiB of the message are sent uncompressed. rpcfw does not offer compression in tunnels.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from typing import Final

@@ -3,8 +3,6 @@
 # A body that ends with a binary value may be received in two parts: the prefix, and the value as `bytes`. If the value
 # is declared as `bytes`, the caller receives it without a copy.
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

@@ -4,8 +4,6 @@ This module detects half-open connections, and peers that ping too often (like g
 performs no I/O: the caller supplies the current time, sends the pings and closes the connection.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 

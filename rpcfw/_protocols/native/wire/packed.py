@@ -6,8 +6,6 @@ The reader keeps the chunks that expand most. It cannot decide by method, becaus
 it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from rpcfw._protocols.native.wire.compression import chunk_size, decompress_chunk, decompress_start

@@ -4,8 +4,6 @@
 # goes to the handler for its type, and every size is checked before memory is allocated. `assembly` joins chunked
 # messages, and `budget` tracks memory. Exact-size buffers avoid copies, which would otherwise dominate the time.
 
-from __future__ import annotations
-
 import re
 
 from rpcfw._core.budget import LARGE_BYTES, Budget, EarlyMemory

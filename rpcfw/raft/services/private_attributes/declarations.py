@@ -1,7 +1,5 @@
 """The private attributes that a model declares, with their types and defaults."""
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the corrections that restore the private attributes of a state."""
 
-from __future__ import annotations
-
 import collections
 from typing import Any, NamedTuple
 

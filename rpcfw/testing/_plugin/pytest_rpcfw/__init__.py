@@ -8,8 +8,6 @@ pytest loads this plugin in every project that has rpcfw installed. It therefore
 it, and a project's own fixtures or markers with the same names take precedence.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import shlex
