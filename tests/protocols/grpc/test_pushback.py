@@ -118,6 +118,17 @@ async def test_a_rejected_call_gets_a_pushback():
         assert await sent_pushback(setup, "act") == "250"
 
 
+@pytest.mark.parametrize(("header", "expected"), [("30S", "10000"), ("11S", None), ("1S", None)])
+@virtual_time
+async def test_a_pushback_leaves_time_for_the_retry(header, expected):
+    async def action():
+        raise RpcError(Code.UNAVAILABLE, "busy", {"retry_after_s": 10})
+
+    async with served(action) as setup:
+        response = await (await setup.peer()).ask(*request("read"), {**GRPC, "grpc-timeout": header})
+    assert response.headers.get(PUSHBACK) == expected
+
+
 @virtual_time
 async def test_a_handlers_own_trailer_is_the_only_one():
     arrivals = []
