@@ -75,7 +75,7 @@ async def test_a_call_behind_a_wrapper_is_known_to_have_reached_its_handler():
     assert (context.begun, context.outcome) == (True, [])
 
 
-@pytest.mark.parametrize("context", [None, object(), mock.Mock()])
-def test_a_call_without_a_real_context_has_not_waited(context):
+@pytest.mark.parametrize(("context", "waited_s"), [(None, 0), (object(), 0), (mock.Mock(waited_s=5), 5)])
+def test_a_fake_context_can_say_how_long_its_call_has_waited(context, waited_s):
     method = rpcfw.spec_of(Orders).methods["tenants"]
-    assert rpcfw.Call(method, (), server_context=context).waited_s == 0
+    assert rpcfw.Call(method, (), server_context=context).waited_s == waited_s
