@@ -29,7 +29,6 @@ from rpcfw.transactions._context import (
     OutcomeUnknown,
     callers_transaction,
     current_block,
-    setting,
 )
 from rpcfw.transactions._log import SagaState, SqlLog
 from rpcfw.transactions._methods import COMPLETE, UNDO
@@ -220,7 +219,7 @@ async def run_block(
     block = Block(application, active, state)
     timeout = asyncio.timeout(timeout_s)
     try:
-        with setting(current_block, block):
+        with current_block.set(block):
             async with timeout:
                 yield block.id
                 await block.finish()

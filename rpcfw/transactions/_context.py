@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import sys
-from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any
 
@@ -104,16 +103,6 @@ async def session() -> Any:
 # rpcfw rejects an override, such as a test fake, that omits a dependency, because the dependency may check access.
 # `session` checks no access, so this flag exempts it.
 ONLY_PROVIDES.set_on(session)
-
-
-@contextlib.contextmanager
-def setting[T](variable: ContextVar[T], value: T) -> Iterator[None]:
-    """Set a context variable until the block ends."""
-    token = variable.set(value)
-    try:
-        yield
-    finally:
-        variable.reset(token)
 
 
 def current_trace() -> str:

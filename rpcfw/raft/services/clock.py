@@ -94,11 +94,8 @@ def unavailable() -> contextlib.AbstractContextManager[None]:
 
 @contextlib.contextmanager
 def _using(overrides: _Overrides) -> Iterator[None]:
-    token = _overrides.set(overrides)
-    try:
+    with _overrides.set(overrides):
         yield
-    finally:
-        _overrides.reset(token)
 
 
 def _overrides_for(function: str) -> _Overrides:

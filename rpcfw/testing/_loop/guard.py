@@ -147,11 +147,8 @@ def unguarded() -> Iterator[None]:
 
     Such calls take real time and are not reproducible.
     """
-    token = _UNGUARDED.set(True)
-    try:
+    with _UNGUARDED.set(True):
         yield
-    finally:
-        _UNGUARDED.reset(token)
 
 
 def _refusing(call: _Call, original: Callable[..., Any]) -> Callable[..., Any]:

@@ -55,10 +55,9 @@ def remote_objects(codec: MethodCodec, found: Found, result: Any) -> Found:
     if len(by_reference) == len(found) or is_serialized(node) or not needs_decoding(node):
         return by_reference
     dry_run = DryRunScope()
-    scope = current_scope.set(dry_run)
-    with contextlib.suppress(Exception):  # the same error is raised when the real reply is encoded
+    # Any error is raised again when the real reply is encoded.
+    with current_scope.set(dry_run), contextlib.suppress(Exception):
         (codec.items_out or codec.result).encode(result)
-    current_scope.reset(scope)
     return [*by_reference, *dry_run.found.values()]
 
 
@@ -114,13 +113,11 @@ def check_fields(codec: MethodCodec, source: Any, body: Encoded, *, runs_validat
     encoded = body if isinstance(body, bytes) else b"".join(body)
     # The plan of a stream decodes batches, so an item needs the msgpack header for an array of one.
     data = encoded if codec.items_out is None else b"\x91" + encoded
-    scope = current_scope.set(DryRunScope())
-    try:
-        if decodes_fields:
-            plan.decode_stored(data)
-        else:
-            msgspec.msgpack.decode(encoded, type=_outline(node))
-    except Exception as error:
-        raise result_error(codec, source, plan.decoding_error(error, data)) from None
-    finally:
-        current_scope.reset(scope)
+    with current_scope.set(DryRunScope()):
+        try:
+            if decodes_fields:
+                plan.decode_stored(data)
+            else:
+                msgspec.msgpack.decode(encoded, type=_outline(node))
+        except Exception as error:
+            raise result_error(codec, source, plan.decoding_error(error, data)) from None
