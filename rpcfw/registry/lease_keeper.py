@@ -16,6 +16,7 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from typing import Protocol
 
+from rpcfw._core.runtime.notifier import wait_at_most, wait_until
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.registration import Registration
@@ -26,7 +27,6 @@ from rpcfw.registry.remote import (
     end_all,
     keep_running,
     store_backoff,
-    wait_until,
 )
 
 log = get_logger("rpcfw.registry")
@@ -217,7 +217,7 @@ class LeaseKeeper:
     # ------------------------------------------------------------------------------------ the task
 
     async def _run(self) -> None:
-        loop, errors = asyncio.get_running_loop(), UnexpectedErrors()
+        errors = UnexpectedErrors()
         while self._open_blocks or self._pending:
             self._changed.clear()
             try:
@@ -237,7 +237,7 @@ class LeaseKeeper:
                 continue
             self._set_problem(problem)
             # A change ends the backoff early, so that it does not delay new registrations.
-            await wait_until(self._changed, loop.time() + self._backoff.next_s())
+            await wait_at_most(self._changed, self._backoff.next_s())
 
     async def _reconcile(self) -> None:
         """Renew the leases if they are due, then write new registrations to the store and delete withdrawn ones."""

@@ -223,15 +223,6 @@ class Tasks:
         await end_all([*self._unfinished, *others])
 
 
-async def wait_until(event: asyncio.Event, until: float) -> bool:
-    """Wait for an event. Return `False` if the event loop's clock reaches `until` first."""
-    try:
-        async with asyncio.timeout_at(until):
-            return await event.wait()
-    except TimeoutError:
-        return False
-
-
 def split_url(url: str) -> SplitResult:
     """Split a URL like `urlsplit`, but allow host lists with IPv6 addresses, which newer Python versions reject."""
     head, slashes, rest = url.partition("://")

@@ -18,6 +18,7 @@ from rpcfw._cli.output import say
 from rpcfw._cli.targets import first_snapshot, grpc_schemas
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.metadata import grouped
+from rpcfw._core.runtime.notifier import wait_at_most
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw.errors import Code, RpcError
@@ -359,10 +360,8 @@ class LiveInventory:
             yield list(self._entries.values())
             rest_s = min(len(self._entries) * _REST_PER_ENTRY_S, _MAX_REST_S)
             await asyncio.sleep(rest_s)
-            with contextlib.suppress(TimeoutError):
-                # After a pause longer than `POLL_S`, this timeout is negative and expires immediately.
-                async with asyncio.timeout(POLL_S - rest_s):
-                    await self._updated.wait()
+            # After a pause longer than `POLL_S`, this timeout is negative and expires immediately.
+            await wait_at_most(self._updated, POLL_S - rest_s)
 
     def _update_entries(self) -> None:
         """Apply the registry's latest lists. The entries of unchanged registrations are reused."""

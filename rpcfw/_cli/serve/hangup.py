@@ -5,6 +5,8 @@ import os
 import signal
 from collections.abc import Callable
 
+from rpcfw._core.runtime.notifier import wait_at_most
+
 _POLL_S = 1.0
 _SETTLE_S = 0.1
 """The kernel may send SIGHUP just before it detaches the terminal."""
@@ -39,11 +41,8 @@ class Hangups:
             # `had_terminal` is deliberately one iteration old. If the terminal has just closed, its SIGHUP may still be
             # pending. With an up-to-date value, that signal would be mistaken for a restart request.
             had_terminal, self._had_terminal = self._had_terminal, _has_terminal()
-            try:
-                # Poll, so that a process that has outlived its terminal accepts restart requests.
-                async with asyncio.timeout(_POLL_S if had_terminal else None):
-                    await self.received.wait()
-            except TimeoutError:
+            # Poll, so that a process that has outlived its terminal accepts restart requests.
+            if not await wait_at_most(self.received, _POLL_S if had_terminal else None):
                 continue
             await asyncio.sleep(_SETTLE_S)
             self.received.clear()

@@ -1,7 +1,22 @@
-"""Lets tasks wait for a change, which other code signals by calling `notify`."""
+"""Lets tasks wait for a change, which other code signals by calling `notify` or by setting an event."""
 
 import asyncio
 import math
+
+
+async def wait_until(event: asyncio.Event, until: float | None) -> bool:
+    """Wait for an event. Return `False` if the event loop's clock reaches `until` first."""
+    try:
+        async with asyncio.timeout_at(until):
+            return await event.wait()
+    except TimeoutError:
+        return False
+
+
+async def wait_at_most(event: asyncio.Event, timeout_s: float | None) -> bool:
+    """Wait for an event. Return `False` if the timeout expires first."""
+    until = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+    return await wait_until(event, until)
 
 
 class Notifier:

@@ -17,6 +17,7 @@ import contextlib
 import time
 from typing import Any
 
+from rpcfw._core.runtime.notifier import wait_at_most
 from rpcfw.config.files import DiskSource
 from rpcfw.config.rules.document import described, has_settings, stored_rules
 from rpcfw.config.rules.history import Retained, log, reconcile_history, record_retained
@@ -64,9 +65,7 @@ class LossRecorder:
     async def run(self) -> None:
         """Keep the record in the history whenever the source is lost, until cancelled."""
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_RECORD_S if self._retained else None):
-                    await self._is_due.wait()
+            await wait_at_most(self._is_due, _RECORD_S if self._retained else None)
             self._is_due.clear()
             try:
                 if self._retained:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from urllib.parse import SplitResult, parse_qsl, unquote
 
 from rpcfw._core.endpoint import without_password
+from rpcfw._core.runtime.notifier import wait_at_most
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
 from rpcfw.config.copies import CachedSource
@@ -170,9 +171,7 @@ class StoreSource(CachedSource, abc.ABC):
                     yield
                 if self._stale_reads != stale_reads_before:
                     wait_s = POLL_S
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(wait_s):
-                        await notified.wait()
+                await wait_at_most(notified, wait_s)
         finally:
             del self._change_events[notified]
 

@@ -10,9 +10,10 @@ import math
 import random
 from collections.abc import Callable
 
+from rpcfw._core.runtime.notifier import wait_until
 from rpcfw.registry.redis.store import RedisServer
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import EntryReader, StoreUnavailable, store_backoff, wait_until
+from rpcfw.registry.remote import EntryReader, StoreUnavailable, store_backoff
 
 READ_S = 10.0
 """The longest time between two reads."""

@@ -7,8 +7,9 @@ import math
 import random
 from collections.abc import Callable, Iterable
 
+from rpcfw._core.runtime.notifier import wait_at_most
 from rpcfw._core.runtime.rng import new_rng
-from rpcfw.registry.remote import StoreUnavailable, end_all, keep_running, store_backoff, wait_until
+from rpcfw.registry.remote import StoreUnavailable, end_all, keep_running, store_backoff
 from rpcfw.registry.zeroconf.announcer import ECHO_S
 from rpcfw.registry.zeroconf.cache import LONGEST_TTL_S, RegistrationCache
 from rpcfw.registry.zeroconf.network import MulticastNetwork
@@ -137,7 +138,7 @@ class Discovery:
             else:
                 # Watchers are waiting, and the answer to a standard query can be delayed by a second.
                 self._query_directly()
-            if await wait_until(self._network.query_received, loop.time() + ECHO_S):
+            if await wait_at_most(self._network.query_received, ECHO_S):
                 return
             # The rate limiter may have dropped our own query, so its absence proves nothing.
             if self.overrun_at >= queried_at:
