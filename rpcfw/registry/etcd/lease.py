@@ -4,6 +4,7 @@ etcd deletes the keys when the lease expires. If another process registers an ex
 process's lease. This module therefore only deletes keys that are still attached to the current process's lease.
 """
 
+import itertools
 from collections.abc import Collection
 from math import ceil
 from typing import Any
@@ -74,9 +75,7 @@ class EtcdLeaseStore:
             return [registration.key for registration in registrations]
         missing: list[str] = []
         wanted = {key_of(self._prefix, registration): registration.key for registration in registrations}
-        keys = [*wanted]
-        for start in range(0, len(keys), _OPERATIONS):
-            some = keys[start : start + _OPERATIONS]
+        for some in itertools.batched(wanted, _OPERATIONS, strict=False):
             reads: list[dict[str, Any]] = [
                 {"request_range": {"key": base64_of(key), "keys_only": True}} for key in some
             ]

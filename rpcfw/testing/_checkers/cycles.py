@@ -4,6 +4,7 @@
 # are from Adya's thesis (1999, section 3.3). Components are found with an iterative version of Tarjan's algorithm.
 
 import enum
+import itertools
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
@@ -104,8 +105,7 @@ class Graph:
         component_of = {node: number for number, component in enumerate(components) for node in component}
         closing: list[tuple[int, int]] = []
         edges = self._edges(scc, within, defining_type, stronger_types)
-        for start in range(0, len(edges), _EDGES_AT_A_TIME):
-            batch = edges[start : start + _EDGES_AT_A_TIME]
+        for batch in itertools.batched(edges, _EDGES_AT_A_TIME, strict=False):
             # Bit `i` of `reaches[c]` is set if component `c` can reach the start of `batch[i]`. An edge is part of a
             # cycle if its end can reach its start.
             reaches = [0] * len(components)
