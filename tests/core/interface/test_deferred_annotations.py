@@ -174,6 +174,29 @@ async def test_an_inherited_constructor_is_read_in_its_own_module(load, rpcfw_me
         assert await client.stub(module.Api).run() == 2
 
 
+PROVIDED = """
+@rpcfw.service
+class Api:
+    async def run(self, client: object = rpcfw.Depends(Client)) -> str:
+        return repr(client.option)
+"""
+
+
+@pytest.mark.parametrize("future", [False, True], ids=["native", "future"])
+@pytest.mark.parametrize("hint", ["Database | None", "Optional[Database]", "Optional[list['Unknown']]"])
+async def test_an_option_of_a_class_needs_no_type(load, rpcfw_memory, hint, future):
+    source = f"class Client:\n    def __init__(self, option: {hint} = None): self.option = option"
+    module = load(source, PROVIDED, future=future)
+    async with rpcfw_memory(module.Api()) as client:
+        assert await client.stub(module.Api).run() == "None"
+
+
+def test_a_name_that_may_be_a_dependency_is_reported_with_the_fix(load):
+    module = load("class Client:\n    def __init__(self, option: Database = None): ...", PROVIDED)
+    with pytest.raises(rpcfw.InterfaceError, match="may declare a dependency; if it does not, remove it"):
+        rpcfw.serve(module.Api())
+
+
 async def test_a_model_may_name_a_later_one(load, rpcfw_memory):
     module = load(
         "class Message(pydantic.BaseModel): part: Part\nclass Part(pydantic.BaseModel): size: int", ECHO
