@@ -197,6 +197,21 @@ def test_a_name_that_may_be_a_dependency_is_reported_with_the_fix(load):
         rpcfw.serve(module.Api())
 
 
+async def test_the_type_of_a_dependency_may_fail_to_import(load, rpcfw_memory, tmp_path):
+    (tmp_path / "unconfigured.py").write_text("raise RuntimeError('no settings')")
+    source = """
+    if TYPE_CHECKING:
+        from unconfigured import Engine
+    @rpcfw.service
+    class Api:
+        async def run(self, engine: Engine = rpcfw.Depends(lambda: 2)) -> int:
+            return engine
+    """
+    module = load(source)
+    async with rpcfw_memory(module.Api()) as client:
+        assert await client.stub(module.Api).run() == 2
+
+
 async def test_a_model_may_name_a_later_one(load, rpcfw_memory):
     module = load(
         "class Message(pydantic.BaseModel): part: Part\nclass Part(pydantic.BaseModel): size: int", ECHO
