@@ -212,6 +212,19 @@ async def test_the_type_of_a_dependency_may_fail_to_import(load, rpcfw_memory, t
         assert await client.stub(module.Api).run() == 2
 
 
+async def test_a_dependency_in_an_init_var_runs(load, rpcfw_memory):
+    source = """
+    from dataclasses import InitVar
+    @dataclass
+    class Client:
+        user: InitVar[Annotated[str, rpcfw.Depends(lambda: "ada")]] = None
+        def __post_init__(self, user): self.option = user
+    """
+    module = load(source, PROVIDED)
+    async with rpcfw_memory(module.Api()) as client:
+        assert await client.stub(module.Api).run() == "'ada'"
+
+
 async def test_a_model_may_name_a_later_one(load, rpcfw_memory):
     module = load(
         "class Message(pydantic.BaseModel): part: Part\nclass Part(pydantic.BaseModel): size: int", ECHO
