@@ -29,11 +29,9 @@ from rpcfw._core.hints.variables import (
     is_protocol,
     is_typed_dict,
     is_unbound_name,
-    parts_of,
-    rebuilt,
     substitute,
 )
-from rpcfw._core.hints.written import annotations_of, set_annotations, signature_of
+from rpcfw._core.hints.written import annotations_of, parts_of, rebuilt, set_annotations, signature_of
 
 __all__ = [
     "ARRAYS",

@@ -7,7 +7,7 @@ imported under `if TYPE_CHECKING:`. Use these functions instead of `__annotation
 import inspect
 from annotationlib import Format, call_evaluate_function, get_annotations
 from collections.abc import Callable
-from typing import Any, TypeVar, Union
+from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 
 def annotations_of(owner: Any, form: Format = Format.FORWARDREF) -> dict[str, Any]:
@@ -42,6 +42,26 @@ def evaluator_of(owner: Any) -> Any:
     if type(owner).__name__ == "TypeAliasType":
         return getattr(owner, "evaluate_value", None) or (lambda _format: owner.__value__)
     return getattr(owner, "__annotate__", None)
+
+
+def parts_of(hint: Any) -> tuple[Any, ...]:
+    """Return a type's arguments, without the metadata of Annotated."""
+    origin = get_origin(hint)
+    if origin is Annotated:
+        return (hint.__origin__,)
+    return () if origin in (None, Literal, Callable) else get_args(hint)
+
+
+def rebuilt(hint: Any, parts: tuple[Any, ...]) -> Any:
+    """Return the same type with different arguments. For example, `list[int]` and `(str,)` produce `list[str]`."""
+    if parts == parts_of(hint):
+        return hint
+    origin: Any = get_origin(hint)
+    if origin is Annotated:
+        return Annotated[(parts[0], *hint.__metadata__)]
+    if origin is Union:
+        return Union[parts]  # noqa: UP007  # `|` cannot join a tuple of members
+    return origin[parts[0] if len(parts) == 1 else parts]
 
 
 def set_annotations(cls: type, annotations: dict[str, Any]) -> None:
