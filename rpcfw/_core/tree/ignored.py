@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from rpcfw._core.hints import UnresolvedAnnotation
+from rpcfw._core.hints.scope import late_metadata
 from rpcfw._core.hints.shape import if_loaded
 from rpcfw._core.tree.classes import config_of, decorated_methods, decorators_of
 from rpcfw._core.tree.model_fields import fields_of_serializer_methods
@@ -142,6 +143,24 @@ def check_constraints(argument: Node) -> None:
                     f"Meta({constraints[0]}=...) would have no effect in {where}, because pydantic validates that; "
                     "use pydantic.Field or annotated_types instead"
                 )
+
+
+def check_late_metadata(argument: Node) -> None:
+    """Raise TypeError if pydantic has read a plain class before its metadata was imported under `TYPE_CHECKING`."""
+    if not argument.holds(_late_metadata):
+        return
+    for owner in (node for node in argument.walk() if isinstance(node, PydanticClass)):
+        for node in filter(_late_metadata, owner.walk()):
+            raise TypeError(
+                f"pydantic ignores {_late_metadata(node)[0]!r} in {node.cls.__name__}; "
+                "import it before the class is defined"
+            )
+
+
+def _late_metadata(node: Node) -> list[str]:
+    if isinstance(node, PydanticClass) or not _is_known_to_pydantic(node):
+        return []
+    return [name for base in node.cls.__mro__ for name in late_metadata(base)]
 
 
 def _is_validated_by_pydantic(owner: Record, field: TypedField) -> bool:

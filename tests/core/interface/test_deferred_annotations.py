@@ -225,6 +225,18 @@ async def test_a_dependency_in_an_init_var_runs(load, rpcfw_memory):
         assert await client.stub(module.Api).run() == "'ada'"
 
 
+@pytest.mark.parametrize("head", ["@dataclass\nclass Part:", "class Part(TypedDict):"])
+def test_metadata_that_pydantic_ignores_inside_a_model_is_reported(load, head):
+    module = load(
+        "if TYPE_CHECKING:\n    from pydantic import Field",
+        f"{head}\n    size: Annotated[int, Field(gt=0)]",
+        "class Message(pydantic.BaseModel): part: Part",
+        ECHO,
+    )
+    with pytest.raises(rpcfw.InterfaceError, match="pydantic ignores 'Field' in Part"):
+        rpcfw.serve(module.Echo())
+
+
 async def test_a_model_may_name_a_later_one(load, rpcfw_memory):
     module = load(
         "class Message(pydantic.BaseModel): part: Part\nclass Part(pydantic.BaseModel): size: int", ECHO
