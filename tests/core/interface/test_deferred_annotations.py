@@ -237,6 +237,14 @@ def test_metadata_that_pydantic_ignores_inside_a_model_is_reported(load, head):
         rpcfw.serve(module.Echo())
 
 
+async def test_a_model_applies_deferred_metadata_inside_a_type(load, rpcfw_memory):
+    model = "class Message(pydantic.BaseModel): size: Annotated[int, Gt(0)] | None"
+    module = load("if TYPE_CHECKING:\n    from annotated_types import Gt", model, ECHO)
+    async with rpcfw_memory(module.Echo()) as client:
+        with pytest.raises(rpcfw.RpcError, match="greater than 0"):
+            await client.stub(module.Echo).echo({"size": -1})
+
+
 async def test_a_model_may_name_a_later_one(load, rpcfw_memory):
     module = load(
         "class Message(pydantic.BaseModel): part: Part\nclass Part(pydantic.BaseModel): size: int", ECHO
