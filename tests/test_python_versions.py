@@ -184,7 +184,7 @@ def public_callables():
     for module in map(importlib.import_module, ["rpcfw", *modules]):
         for name in getattr(module, "__all__", [each for each in vars(module) if not each.startswith("_")]):
             value = getattr(module, name)
-            if not getattr(value, "__module__", "").startswith("rpcfw"):
+            if not str(getattr(value, "__module__", "")).startswith("rpcfw"):
                 continue
             yield value
             if inspect.isclass(value):

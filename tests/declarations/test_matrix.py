@@ -1,5 +1,6 @@
 """Every declaration, in every place and over every protocol, takes effect or is reported at startup with its fix."""
 
+import annotationlib
 import asyncio
 import contextlib
 import dataclasses
@@ -201,7 +202,7 @@ def is_declaration(value):
         return issubclass(value, rpcfw.Marker)
     if not inspect.isfunction(value):
         return isinstance(value, rpcfw.Marker)
-    result = str(value.__annotations__.get("return"))
+    result = annotationlib.get_annotations(value, format=annotationlib.Format.STRING).get("return", "")
     is_shown = re.search(rf"^\s*@[\w.]*\b{value.__name__}\b", value.__doc__ or "", re.MULTILINE)
     returned = value.__globals__.get(result)
     return bool(

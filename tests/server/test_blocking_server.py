@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import inspect
 import threading
+from annotationlib import Format
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -40,7 +41,10 @@ class Till:
 
 
 def test_it_takes_the_arguments_of_the_async_server():
-    assert inspect.signature(serve).parameters == inspect.signature(rpcfw.serve).parameters
+    blocking, ordinary = (
+        inspect.signature(each, annotation_format=Format.STRING) for each in (serve, rpcfw.serve)
+    )
+    assert blocking.parameters == ordinary.parameters
 
 
 def test_it_serves_until_the_block_ends():

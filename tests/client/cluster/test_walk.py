@@ -39,7 +39,7 @@ ADDRESSES = [f"mem://{name}" for name in "abcdef"]
 class FakePeer:
     """A peer that the test controls. It also acts as its own channel."""
 
-    one_way = was_silent = stalled = is_connecting = False
+    one_way = was_silent = stalled = is_connecting = is_newcomer = False
     attempted = True
     reason = ""
     instance = ""
