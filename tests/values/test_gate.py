@@ -130,3 +130,10 @@ def test_pydantic_does_not_warn_about_the_collections_of_a_repaired_model():
     model = pydantic.create_model("Model", total=float, sizes=tuple[int, ...])
     value = model.model_construct(total=Decimal("1.5"), sizes=[1])
     assert json_encoder(model)(value) == b'{"total":1.5,"sizes":[1]}'
+
+
+@pytest.mark.parametrize("send", [in_msgpack, in_protobuf, in_json])
+@pytest.mark.parametrize("declared", [pydantic.HttpUrl, pydantic.HttpUrl | None])
+def test_text_for_a_whole_url_is_validated(send, declared):
+    with pytest.raises(ValueError, match="the value: Input should be a valid URL"):
+        send(declared, "not a URL")
