@@ -137,3 +137,10 @@ def test_pydantic_does_not_warn_about_the_collections_of_a_repaired_model():
 def test_text_for_a_whole_url_is_validated(send, declared):
     with pytest.raises(ValueError, match="the value: Input should be a valid URL"):
         send(declared, "not a URL")
+
+
+@pytest.mark.parametrize("declared", [dict, list[Any]])
+def test_a_long_json_list_has_no_object_in_place_of_an_untyped_collection(declared):
+    model = pydantic.create_model("Model", x=declared)
+    with pytest.raises(ValueError, match="got Account"):
+        json_encoder(list[model])([model.model_construct(x=Account())] * 20)
