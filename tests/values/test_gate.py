@@ -12,6 +12,7 @@ import pydantic
 import pytest
 
 from rpcfw._core.codec import json_encoder, plan_of
+from rpcfw._core.codec.common.functions import same
 from tests.values.test_database_numbers import in_msgpack, in_protobuf
 
 ID = uuid.UUID(int=1)
@@ -144,3 +145,11 @@ def test_a_long_json_list_has_no_object_in_place_of_an_untyped_collection(declar
     model = pydantic.create_model("Model", x=declared)
     with pytest.raises(ValueError, match="got Account"):
         json_encoder(list[model])([model.model_construct(x=Account())] * 20)
+
+
+def test_a_number_as_the_default_of_a_decimal_is_only_converted_for_json():
+    model = pydantic.create_model("Model", total=(Decimal, 0))
+    value = model()
+    assert plan_of(model).reducer(same, reveal=False)(value) is value  # a copy of each row would be slow
+    assert in_msgpack(model, value) == in_protobuf(model, value) == value
+    assert json_encoder(model)(value) == b'{"total":"0"}'

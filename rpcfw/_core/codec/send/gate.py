@@ -13,7 +13,9 @@ A writer that tests each class as it writes may try a value first. It must leave
 
 import enum
 import functools
+import operator
 from collections.abc import Mapping
+from decimal import Decimal
 from typing import Any
 
 import msgspec
@@ -124,10 +126,14 @@ class Gate(Policy, msgspec.Struct, frozen=True):
     def _fill_record(self, rules: Rules, node: Record, builder: Builder) -> None:
         def of(field: TypedField) -> Expected:
             expected = None if field.is_excluded else builder.of(field.node, self)
-            if (
-                expected and field.default is None and not field.node.is_nullable
-            ):  # as in `tags: list[str] = None`
+            if not expected:
+                return expected
+            if field.default is None and not field.node.is_nullable:  # as in `tags: list[str] = None`
                 return expected | {type(None): None}
+            # `total: Decimal = 0` is common, and only JSON and copies need a Decimal for it.
+            if self == WITH_SUBCLASSES and Decimal in expected and type(field.default) in (int, float):
+                is_default = functools.partial(operator.is_, field.default)
+                return {type(field.default): is_default} | declared_rules(expected)
             return expected
 
         if not fill_slots(rules, node, of):
