@@ -13,6 +13,9 @@ import pytest
 
 from rpcfw._core.codec import json_encoder, plan_of
 from rpcfw._core.codec.common.functions import same
+from rpcfw._core.codec.send.conform import scalar_fixer
+from rpcfw._core.codec.send.numbers import columns_fixer
+from rpcfw._core.tree import node_of
 from tests.values.test_database_numbers import in_msgpack, in_protobuf
 
 ID = uuid.UUID(int=1)
@@ -153,3 +156,12 @@ def test_a_number_as_the_default_of_a_decimal_is_only_converted_for_json():
     assert plan_of(model).reducer(same, reveal=False)(value) is value  # a copy of each row would be slow
     assert in_msgpack(model, value) == in_protobuf(model, value) == value
     assert json_encoder(model)(value) == b'{"total":"0"}'
+
+
+@pytest.mark.parametrize(("scalar", "value", "expected"), CONVERTED)
+def test_the_scalars_of_rows_are_converted_by_column(scalar, value, expected):
+    class Row(TypedDict):
+        x: scalar | None
+
+    fix = columns_fixer(node_of(Row), scalar_fixer)
+    assert repr(fix([{"x": value}, {"x": None}, {}])) == repr([{"x": expected}, {"x": None}, {}])

@@ -24,7 +24,7 @@ from rpcfw._core.codec.common.errors import PlacedError
 from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
 from rpcfw._core.codec.common.packing import keeps_fields_in_dict
 from rpcfw._core.codec.common.walker import Walker
-from rpcfw._core.codec.send.conform import Conformer
+from rpcfw._core.codec.send.conform import Conformer, scalar_fixer
 from rpcfw._core.codec.send.exact import (
     ENTRIES,
     Builder,
@@ -209,7 +209,7 @@ class _Repairer(Conformer, frozen=True, kw_only=True):
         if self.in_model or self.is_serialized:
             return [rows_converter(node)] if isinstance(node, Items) else []
         if isinstance(node, Items) and node.holds(Record):
-            return [rows_converter(node), columns_fixer(node.item)]
+            return [rows_converter(node), columns_fixer(node.item, scalar_fixer)]
         return [numbers_fixer(node)]
 
     def record(self, node: Record) -> Convert:
