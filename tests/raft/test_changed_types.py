@@ -527,6 +527,26 @@ def test_a_default_can_change_after_a_caller_has_omitted_its_field():
     assert seven.instance.accounts[0].limit == 5
 
 
+def test_a_class_may_gain_a_field_while_it_is_the_default_of_older_objects():
+    def with_limits(*names):
+        limits = dataclasses.make_dataclass("Limits", [(name, int, 5) for name in names], frozen=True)
+        return dataclasses.make_dataclass("Account", [("cents", int), ("limits", limits, limits())])
+
+    old, new = account("cents"), with_limits("day", "week")
+    first, second = machine_of(accounts=list[with_limits("day")]), machine_of(accounts=list[new])
+    first.load(snapshot(list[old], [old(500)]))
+    second.load(first.save())
+    assert second.instance.accounts == [new(500)]
+
+
+def test_classes_of_one_name_may_have_different_defaults():
+    old, five, seven = account("cents"), with_limit(5), with_limit(7)
+    machine = machine_of(accounts=list[tuple[five, seven]])
+    machine.load(snapshot(list[tuple[old, old]], [(old(1), old(2))]))
+    machine.load(machine.save())
+    assert machine.instance.accounts == [(five(1, 5), seven(2, 7))]
+
+
 def test_a_command_of_an_old_client_is_logged_with_the_leaders_default():
     follower = ServiceMachine(bank(with_limit(7)))
     follower.apply(logged(ServiceMachine(bank(with_limit(5))), {"cents": 500}))
