@@ -1,6 +1,7 @@
 """A follow-up, a duplicate or a message waits if a changed class would alter or drop one of its stored values."""
 
 import collections
+import dataclasses
 import enum
 import json
 import re
@@ -19,7 +20,7 @@ from rpcfw import transactions as tx
 from rpcfw.transactions import _instance, _relay
 from rpcfw.transactions._held import held_steps
 from rpcfw.transactions._log import request
-from rpcfw.transactions._outbox import change_messages
+from rpcfw.transactions._outbox import _body_of, change_messages
 from rpcfw.transactions._store import new_id
 from rpcfw.transactions.coordinator.machine import Resume
 from tests.core.test_stored_types import narrowed_field, narrowed_union
@@ -255,6 +256,36 @@ async def test_a_compensation_ignores_a_change_in_an_argument_that_it_does_not_t
     async with App(file, tmp_path, Stock()) as app:
         await app.wait("order")
     assert received == [Old(count=5)]
+
+
+def with_limit(default):
+    return dataclasses.make_dataclass("Line", [("count", int), ("limit", int, default)])
+
+
+async def test_a_compensation_gets_the_default_that_a_result_had(file, tmp_path):
+    five, seven = with_limit(5), with_limit(7)
+
+    @rpcfw.service("Stock")
+    class Stock:
+        @tx.step(external=True)
+        async def take(self, line: five, unused: five) -> five:
+            return msgspec.convert({"count": 1}, five)
+
+        @tx.compensate(take)
+        async def put_back(self) -> None:
+            raise OSError
+
+    async with App(file, tmp_path, Stock()) as app, app.aborted(id="order"):
+        await app.stub.take(five(1), five(1))
+    async with App(file, tmp_path, stock(seven, seven, (received := []).append), retry_s=0.01) as app:
+        await app.wait("order")
+    assert received == [(seven(1, 5), seven(1, 5))]
+
+
+def test_a_message_is_stored_with_the_defaults_that_a_caller_omitted():
+    five = with_limit(5)
+    body = _body_of(five, msgspec.convert({"count": 1}, five))
+    assert msgspec.msgpack.decode(body) == {"count": 1, "limit": 5}
 
 
 FIELD_LISTS = b'Stock/take\n{"line": [["count"]], "unused": [["count"]], "return": [["count"]]}'
