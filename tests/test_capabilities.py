@@ -20,7 +20,7 @@ from rpcfw.health import Health
 ROOT = Path(__file__).parents[1]
 PRIVATE = re.compile(r"_[a-z]\w+|__rpcfw_\w+")
 OF_LIBRARIES = {
-    *("_fields", "_make", "_missing_", "_boundary_"),  # named tuples and enums
+    *("_fields", "_field_defaults", "_make", "_missing_", "_boundary_"),  # named tuples and enums
     *("_json_serializer", "_sa_original_init"),  # SQLAlchemy
     *("_instance", "_filter", "_propagators"),  # OpenTelemetry
     *("_all_metric_readers", "_metric_producers", "_instrument_class_temporality"),  # its SDK
