@@ -5,6 +5,8 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Self
 
+REGISTRIES_VARIABLE = "_RPCFW_GROUP_REGISTRIES"
+"""Passes the URLs of the registries to a worker. They may contain passwords, which a command line would expose."""
 HEARTBEAT_S = 1.0
 """Interval at which a worker's event loop sends an empty line as a heartbeat."""
 
