@@ -299,9 +299,9 @@ async def test_only_a_module_that_asks_for_port_0_keeps_it(tmp_path: Path, code:
         ("targets:Nothing", "targets has no attribute 'Nothing'; available services: Fulfils, Alone, Needy"),
         (
             "targets:Needy",
-            "targets:Needy cannot be instantiated without arguments: missing a required argument: 'database'",
+            "cannot provide the parameter 'database' of Needy: ",
         ),
-        ("targets:needy", "targets:needy cannot be called without arguments"),
+        ("targets:needy", "cannot provide the parameter 'database' of needy: "),
         ("targets:Contract", "targets:Contract is an interface; specify a class that implements it"),
         ("targets:Abstract", "targets:Abstract is an interface"),
         ("targets:Plain", "targets:Plain cannot be served; expected a class decorated with @rpcfw.service"),

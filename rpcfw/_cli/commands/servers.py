@@ -99,7 +99,8 @@ def run(  # noqa: PLR0913  # one parameter per option
     none, it serves every service class that the module defines, unless the module has a
     __main__ block or mentions serve. To choose what to serve, use MODULE:NAME, where
     NAME is a service class, an instance, a list of these, an rpcfw.Server, or a sync or
-    async function that takes no arguments and returns one of them.
+    async function that returns one of them. A required parameter of the class or
+    function receives a stub for the service interface that it is annotated with.
 
     An rpcfw.Server keeps its middleware, limits and endpoints. --listen, --grace, --dev
     and the limits in --config override its settings.

@@ -14,18 +14,17 @@ import shlex
 import sys
 import traceback
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 if TYPE_CHECKING:
-    from rpcfw import Client
     from rpcfw.testing._loop.virtual_clock import VirtualClock
     from rpcfw.testing._registry.fake import FakeRegistry
     from rpcfw.testing._simulation import Simulation
+    from rpcfw.testing.memory import _Block
 
-type InMemory = Callable[..., AbstractAsyncContextManager[Client]]
+type InMemory = Callable[..., _Block]
 
 _SIMULATION, _CLOCK, _MEMORY = "simulation", "virtual_clock", "rpcfw_memory"
 _FIXTURES = (_SIMULATION, _CLOCK, _MEMORY, "rpcfw_registry")
@@ -109,6 +108,7 @@ def _bind_seeds_marker(count: int, first: int = 0) -> tuple[int, int]:
 def rpcfw_memory() -> InMemory:
     """Provide `in_memory`, a context manager that serves implementations in memory and yields a client.
 
+    Use `async with` for an async client, or `with` for a blocking one.
     An async test that uses this fixture needs no other plugin, and can use real I/O such as a database.
     """
     from rpcfw.testing.memory import in_memory
