@@ -33,10 +33,10 @@ def warn_of_unmatched(
     """Check a `services` table against `urls`. Both default to those in the document."""
     # Without `urls`, use the first of these settings that is valid and not empty. Both are lists of URLs, so
     # `ClientTable` can parse either.
-    for table, name in (("client", "servers"), ("server", "registries")):
+    for table, name, scheme in (("client", "servers", "tcp"), ("server", "registries", "rpcfw")):
         with contextlib.suppress(ValueError):
             configured = select(document, ["rpcfw", table], "").get(name, [])
-            urls = urls or ClientTable(servers=configured).servers
+            urls = urls or [as_url(url, scheme=scheme) for url in ClientTable(servers=configured).servers]
     if urls:
         checked = {"rpcfw": {"rules": {"services": services}}} if services else document
         rules = ConfigSnapshot(Rules, "rpcfw.rules", [("", checked)], {}).value
@@ -98,6 +98,8 @@ async def _check(rules: Rules, in_effect: Rules, urls: Sequence[str]) -> list[st
     failures = await asyncio.gather(*(ask(as_url(url)) for url in urls))
     if any(failures):
         return [failure for failure in failures if failure]
+    for name, listed in instances.items():  # a server that several registries list counts once
+        instances[name] = list({each.key: each for each in listed}.values())
     unchecked = [
         f"cannot check the version {each.version} of {name}, because the registry has no versions; pass servers with -e"
         for name, table in rules.services.items()
