@@ -30,6 +30,7 @@ NOT_PYTHON_NAMES = {
     "rpcfw.declared_error",  # an attribute of a span
     "rpcfw.log",  # a TOML table
     "rpcfw.registries",  # a group of entry points
+    "rpcfw.toml",  # a file
     "rpcfw.rules.services",  # a TOML table
     "rpcfw.server",  # a TOML table
 }
