@@ -5,6 +5,7 @@ import json
 import signal
 
 import pytest
+from prometheus_client import REGISTRY
 
 import rpcfw as library
 from rpcfw._cli.configured import client_of
@@ -76,6 +77,21 @@ async def test_the_client_of_a_server_prefers_its_own_servers_to_the_registries_
         options = RunOptions(target="app.py", registries=[f"static://127.0.0.1:{flag.endpoint.port}"])
         async with client_of(options) as client:
             assert await client.stub(Shop).who() == expected
+
+
+async def test_metrics_cover_the_client_of_a_server():
+    async with library.serve(Shop(), limits=QUIET) as server:
+        registries = [f"static://127.0.0.1:{server.endpoint.port}"]
+        options = RunOptions(
+            target="app.py", registries=registries, metrics="127.0.0.1:0", statistics_token_file="token"
+        )
+        async with client_of(options) as client:
+            await client.stub(Shop).who()
+            samples = [each for metric in REGISTRY.collect() for each in metric.samples]
+    assert any(
+        each.name.startswith("rpcfw_client") and each.labels.get("rpc_method") == "shop.Orders/who"
+        for each in samples
+    )
 
 
 async def test_a_server_that_calls_others_requires_a_registry():
