@@ -160,6 +160,8 @@ class Observer:
     sides: Collection[Side] = frozenset(Side)
     _creates_spans = False
     """Whether the observer creates OpenTelemetry server spans."""
+    _is_default = False
+    """Whether `opentelemetry-instrument` has added the observer."""
 
     def attach(self, owner: Any) -> Observer:
         """Return the observer to use for a new `Server` or `Client`, usually `self`."""

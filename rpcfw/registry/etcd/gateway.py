@@ -17,6 +17,7 @@ import aiohttp
 import msgspec
 import orjson
 
+from rpcfw._core.runtime.untraced import untraced
 from rpcfw._core.text.pem_files import client_context
 from rpcfw.registry.etcd.errors import FAILED_PRECONDITION, ErrorBody, EtcdRefusal, refusal, translated
 from rpcfw.registry.remote import StoreUnavailable
@@ -226,10 +227,7 @@ class EtcdGateway:
         async with (
             translated(url),
             asyncio.timeout(self._timeout_s),
-            # `ssl=True` is aiohttp's default verification. It does not enable TLS for an `http` URL.
-            self._opened().post(
-                f"{url}/v3/{path}", json=body, ssl=self._tls or True, headers=_headers(token)
-            ) as response,
+            await self._post(f"{url}/v3/{path}", body, token) as response,
         ):
             data = bytearray()
             async for chunk in response.content.iter_any():
@@ -253,13 +251,7 @@ class EtcdGateway:
             token = await self._token(url)
             async with translated(url):
                 async with asyncio.timeout(self._timeout_s):
-                    response = await self._opened().post(
-                        f"{url}/v3/watch",
-                        json=request,
-                        ssl=self._tls or True,
-                        timeout=endless,
-                        headers=_headers(token),
-                    )
+                    response = await self._post(f"{url}/v3/watch", request, token, timeout=endless)
                 async with response:
                     if response.status != 200:
                         raise refusal(url, response.status, await response.content.read(4096))
@@ -284,6 +276,15 @@ class EtcdGateway:
         session, self._session = self._session, None
         if session is not None:
             await session.close()
+
+    async def _post(
+        self, url: str, body: dict[str, Any], token: str, **options: Any
+    ) -> aiohttp.ClientResponse:
+        with untraced():
+            # `ssl=True` is aiohttp's default verification. It does not enable TLS for an `http` URL.
+            return await self._opened().post(
+                url, json=body, ssl=self._tls or True, headers=_headers(token), **options
+            )
 
     def _opened(self) -> aiohttp.ClientSession:
         if self._closed:

@@ -18,6 +18,7 @@ from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
 from rpcfw._core.runtime.backoff import Backoff
+from rpcfw._core.runtime.untraced import untraced
 from rpcfw.registry.redis.client import open_clients
 from rpcfw.registry.redis.errors import forbidden, is_read_only, unavailable
 from rpcfw.registry.redis.scripts import PUT, READ, REMOVE, SERVICES, channel_of, keys_of, services_of
@@ -63,7 +64,7 @@ class RedisServer:
         The script must be idempotent, because it is run again if a failover occurs during the request.
         """
         async with self._slots:
-            with self._translated():
+            with self._translated(), untraced():
                 async with asyncio.timeout(self._timeout_s):
                     try:
                         while True:
@@ -151,7 +152,7 @@ class RedisServer:
 
     async def _check_primary(self, failed_over: Callable[[], None]) -> None:
         assert self._clients.find_primary is not None
-        with self._translated():
+        with self._translated(), untraced():
             primary = await self._clients.find_primary()
             # At the first check, compare with the address that redis-py has connected to, if any.
             before = self._primary or cast(Any, self._clients.redis.connection_pool).master_address
