@@ -9,6 +9,7 @@ from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.failures.public import with_advice
 from rpcfw._core.items import WatchedItems, through
+from rpcfw._core.observers.waits import PoolUse, waiting
 from rpcfw.errors import RpcError
 from rpcfw.health import HEALTH, WATCH
 from rpcfw.limiter.concurrency import Concurrency
@@ -65,6 +66,10 @@ class ConcurrencyLimit:
         """The number of calls in the queue."""
         return self._slots.waiting
 
+    @property
+    def _use(self) -> PoolUse:
+        return PoolUse(self._slots.limit, self.running, self.waiting)
+
     def __call__(self, handler: Handler) -> Handler:
         """Wrap a handler. All handlers wrapped by this instance share one limit."""
         slots, release = self._slots, self._release
@@ -113,7 +118,8 @@ class ConcurrencyLimit:
             raise self._refusal(call, priority, expected_s)
         timer = loop.call_at(now + longest_s, wake)
         try:
-            await turn
+            with waiting(call, "limiter"):
+                await turn
         except BaseException:
             slots.give_up(ticket, loop.time())
             raise

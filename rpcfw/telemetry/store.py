@@ -2,8 +2,9 @@
 
 import contextlib
 import dataclasses
+import functools
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from rpcfw._client.client import Client
 from rpcfw._core.observers.observer import Observer, Side
@@ -11,6 +12,7 @@ from rpcfw._server.server import Server
 from rpcfw.telemetry.calls import CallMetrics
 from rpcfw.telemetry.measurement import DURATIONS_S, Measurement, check_buckets
 from rpcfw.telemetry.owners import Owners
+from rpcfw.telemetry.pools import ServerMetrics
 from rpcfw.telemetry.runtime import Runtime
 from rpcfw.telemetry.targets import target_of
 
@@ -19,11 +21,16 @@ MAX_TARGETS = 1000
 
 
 class MetricStore:
-    """Collects call metrics, server and client metrics, and process metrics."""
+    """Collects call metrics, server and client metrics, and process metrics.
+
+    Attributes:
+        client_metrics: Creates the observer for the clients of one target, from the other arguments of `CallMetrics`.
+    """
 
     def __init__(self) -> None:
         self.runtime = Runtime()
-        self._owners = Owners()
+        self.owners = Owners()
+        self.client_metrics: Callable[..., CallMetrics] = functools.partial(CallMetrics, Side.CLIENT)
         self._known: weakref.WeakSet[Server | Client] = weakref.WeakSet()
         self._counters: dict[tuple[object, ...], CallMetrics] = {}
         self._buckets_s: tuple[float, ...] | None = None
@@ -50,7 +57,7 @@ class MetricStore:
         if owner in self._known:
             return _Idle()
         self._known.add(owner)
-        self._owners.add(owner)
+        self.owners.add(owner)
         # This fails if no event loop is running yet. `CallMetrics` then tries again at the first call.
         with contextlib.suppress(RuntimeError):
             self.runtime.watch_loop()
@@ -68,13 +75,16 @@ class MetricStore:
                 points = (*known.points, *measurement.points) if known is not None else measurement.points
                 found[measurement.name] = dataclasses.replace(measurement, points=points)
         yield from found.values()
-        yield from self._owners.measure()
+        yield from self.owners.measure()
         yield from self.runtime.measure()
 
     def _counter(self, side: Side, target: Mapping[str, str | int] | None) -> CallMetrics:
         key = (side, *(target or {}).values())
         if key not in self._counters:
-            self._counters[key] = CallMetrics(side, target, self.runtime.watch_loop)
+            if side is Side.SERVER:
+                self._counters[key] = ServerMetrics(self.runtime.watch_loop)
+            else:
+                self._counters[key] = self.client_metrics(target, self.runtime.watch_loop)
             self._counters[key].buckets_s = self._buckets_s or DURATIONS_S
         return self._counters[key]
 

@@ -67,6 +67,10 @@ class Orders:
             raise RpcError(Code.INTERNAL, "broken")
         return order_id
 
+    @rpcfw.in_thread
+    def report(self) -> None:
+        pass
+
     async def double(self, numbers: AsyncIterator[int]) -> AsyncIterator[int]:
         async for number in numbers:
             yield number * 2
@@ -106,6 +110,7 @@ async def test_every_query_of_the_dashboard_finds_something(harness: Harness, me
         """All that there is to see, again and again: a rate needs two readings."""
         while True:
             await orders.get(1)
+            await orders.report()
             assert [item async for item in orders.double(_numbers())] == [2]
             with pytest.raises(RpcError):
                 await orders.get(-1)

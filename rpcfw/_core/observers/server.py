@@ -15,6 +15,7 @@ from rpcfw._core.interface import MethodSpec
 from rpcfw._core.observers.abilities import counter_of, counting_of, skips, skips_served_of, with_skipping
 from rpcfw._core.observers.observation import Observation, Observers
 from rpcfw._core.observers.observer import CallCounter, Observer, Side
+from rpcfw._core.observers.waits import WaitCounter
 from rpcfw.errors import Code
 
 _NOT_BEGUN = math.inf
@@ -43,6 +44,8 @@ class ServerObservers(Observers):
             If there are such observers but this is None, the compiled path is disabled.
         reports_failures: Whether a skipped call that fails is still reported to `others`.
         creates_spans: Whether an observer creates OpenTelemetry server spans.
+        wait_counters: The observers that record how long calls wait for a thread, a process or a limiter.
+        times_waits: Whether those waits are timed, for these observers or for spans.
     """
 
     def __init__(self, observers: Sequence[Observer]) -> None:
@@ -50,6 +53,8 @@ class ServerObservers(Observers):
         super().__init__(with_skipping(subscribed), Side.SERVER)
         # `_server/servicers/spans.py` checks this to avoid a second span per call.
         self.creates_spans = any(inherits(each, Observer) and each._creates_spans for each in subscribed)
+        self.wait_counters = [each for each in subscribed if isinstance(each, WaitCounter)]
+        self.times_waits = self.creates_spans or bool(self.wait_counters)
         self.counting, self.outcome_counters, others = counting_of(subscribed)
         self.counters: dict[Hashable, CallCounter | None] = {}
         # An access log that only samples successful calls offers `sampled`, a variant of itself that can skip calls.
@@ -81,10 +86,11 @@ class ServerObservers(Observers):
             if counter is None:
                 observers = self
         # All fields are passed by position, because keywords and assignments are much slower on a Struct.
-        # They are the 13 fields of `ObservedCall`, followed by `observers`, `begun`, `server` and `counter`. The
-        # literals are the initial values of fields that are not known yet, such as the outcome.
+        # They are the 13 fields of `ObservedCall`, followed by `observers`, `begun`, `waits`, `server` and `counter`.
+        # The literals are the initial values of fields that are not known yet, such as the outcome.
         return CountedCall(
-            call, Side.SERVER, _NOT_BEGUN, 0.0, peer, 0, size, 0, 0, 0, None, None, False, observers, (), self, counter
+            call, Side.SERVER, _NOT_BEGUN, 0.0, peer, 0, size, 0, 0, 0, None, None, False,
+            observers, (), (), self, counter,
         )  # fmt: skip
 
     def counter_for(self, method: _ServedMethod) -> CallCounter | None:
@@ -98,7 +104,8 @@ class ServerObservers(Observers):
         observers = self._others_for_compiled_calls
         # The fields are in the same order as in `counted`.
         return CountedCall(
-            call, Side.SERVER, began, 0.0, peer, 0, size, 0, 0, 0, None, None, False, observers, (), self, None
+            call, Side.SERVER, began, 0.0, peer, 0, size, 0, 0, 0, None, None, False,
+            observers, (), (), self, None,
         )  # fmt: skip
 
     def succeeded(self, counter: CallCounter, took_s: float) -> None:

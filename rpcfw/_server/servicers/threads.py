@@ -12,6 +12,8 @@ import threading
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor, Future
 
+from rpcfw._core.call import serving
+from rpcfw._core.observers.waits import waiting
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.thread_pool import Job, ThreadPool
 
@@ -45,7 +47,8 @@ class ServicerPool(ThreadPool):
             return
         with _LentThread(self.loop) as thread:
             self.start(Job(thread.serve, self.loop.create_future()))
-            await thread.is_ready.wait()
+            with waiting(serving(), "servicer_thread"):
+                await thread.is_ready.wait()
             self._lent += 1
             if self._lent == self._size and self._queued:
                 self._schedule_warning()
