@@ -14,6 +14,12 @@ from rpcfw._core.checks.arguments import check_number
 
 DURATIONS_S = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0)
 """The histogram bounds that OpenTelemetry recommends for call durations."""
+PROMETHEUS_UNITS = {"s": "seconds", "By": "bytes", "": ""}
+
+
+def prometheus_name(name: str) -> str:
+    """Convert an OpenTelemetry name to a Prometheus name."""
+    return name.replace(".", "_")
 
 
 def check_buckets(buckets_s: Iterable[float]) -> tuple[float, ...]:

@@ -4,7 +4,9 @@
 # pyright: reportMissingImports=false
 
 import contextlib
+import functools
 import itertools
+import os
 import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -20,10 +22,15 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from rpcfw._core.observers.observer import Observer
-from rpcfw.telemetry.measurement import Distribution, Measurement, MetricKind
+from rpcfw.telemetry.measurement import (
+    PROMETHEUS_UNITS,
+    Distribution,
+    Measurement,
+    MetricKind,
+    prometheus_name,
+)
+from rpcfw.telemetry.multiprocess import MetricFiles, SharedCallMetrics
 from rpcfw.telemetry.store import MetricStore
-
-_UNITS = {"s": "seconds", "By": "bytes", "": ""}
 
 
 class PrometheusMetrics(Observer):
@@ -31,6 +38,8 @@ class PrometheusMetrics(Observer):
 
     Instances that use the same registry share their counters. Process metrics are also added to the registry: CPU time,
     memory, file descriptors, event loop lag and garbage collection pauses.
+
+    If `PROMETHEUS_MULTIPROC_DIR` is set and you use the global registry, client metrics are also written there.
 
     Args:
         registry: The `prometheus_client` registry. Defaults to the global registry.
@@ -67,6 +76,10 @@ def _store_of(registry: CollectorRegistry) -> MetricStore:
         store = _stores[registry] = MetricStore()
         if registry is not REGISTRY:
             _add_process_metrics(registry)
+        # Another registry may be the one with the `MultiProcessCollector`, and would then export each metric twice.
+        elif "PROMETHEUS_MULTIPROC_DIR" in os.environ:
+            files = MetricFiles(store.owners.measure_clients)
+            store.client_metrics = functools.partial(SharedCallMetrics, files)
         registry.register(_Exported(store))
     return store
 
@@ -103,9 +116,9 @@ def family_of(measurement: Measurement) -> Metric:
 
     For example, `rpc.server.call.duration` becomes `rpc_server_call_duration_seconds`.
     """
-    name = name_of(measurement.name)
-    unit = _UNITS[measurement.unit]
-    labels = [name_of(label) for label in measurement.labels]
+    name = prometheus_name(measurement.name)
+    unit = PROMETHEUS_UNITS[measurement.unit]
+    labels = [prometheus_name(label) for label in measurement.labels]
     make: Any = _FAMILIES[measurement.kind]
     family: Metric = make(name, measurement.description, labels=labels, unit=unit)
     add: Any = family.add_metric  # type: ignore[attr-defined]  # each kind has its own signature
@@ -123,11 +136,6 @@ _FAMILIES = {
     MetricKind.GAUGE: GaugeMetricFamily,
     MetricKind.HISTOGRAM: HistogramMetricFamily,
 }
-
-
-def name_of(name: str) -> str:
-    """Convert an OpenTelemetry name to a Prometheus name."""
-    return name.replace(".", "_")
 
 
 def _buckets(value: Distribution) -> list[tuple[str, float]]:
