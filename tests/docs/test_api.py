@@ -28,11 +28,14 @@ NOT_PYTHON_NAMES = {
     "rpcfw.client",  # a TOML table
     "rpcfw.cluster",  # a logger
     "rpcfw.declared_error",  # an attribute of a span
+    "rpcfw.limiter_wait_s",  # an attribute of a span
     "rpcfw.log",  # a TOML table
+    "rpcfw.process_wait_s",  # an attribute of a span
     "rpcfw.registries",  # a group of entry points
     "rpcfw.toml",  # a file
     "rpcfw.rules.services",  # a TOML table
     "rpcfw.server",  # a TOML table
+    "rpcfw.thread_wait_s",  # an attribute of a span
 }
 
 
