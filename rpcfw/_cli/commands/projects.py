@@ -12,17 +12,17 @@ from rpcfw._cli.output import CommandError, Exit, reporting
 def new(
     name: Annotated[
         str,
-        typer.Argument(metavar="NAME", help="Name of the project directory. The service is named after it."),
+        typer.Argument(metavar="NAME", help="Name of the project and its directory."),
     ],
     debug: DebugOption = False,
 ) -> None:
-    """Create a runnable project with an interface, a server, a client and tests.
+    """Create a runnable project with a contract, two services, a client and tests.
 
     Existing files are never overwritten.
 
     Examples:
       rpcfw new greeter
-      cd greeter && rpcfw run server.py
+      cd greeter && rpcfw run server.py:SERVICES --config rpcfw.toml
     """
     with reporting(debug=debug):
         from rpcfw._cli.scaffold import new as write_project
@@ -31,12 +31,13 @@ def new(
 
 
 def gen(  # noqa: PLR0913  # one parameter per option
+    context: typer.Context,
     targets: Annotated[
-        list[str],
+        list[str] | None,
         typer.Argument(
-            metavar="PACKAGE_OR_MODULE", help="Where interfaces are declared: shop, shop/contract.py"
+            metavar="[PACKAGE_OR_MODULE]", help="Where interfaces are declared: shop, shop/contract.py"
         ),
-    ],
+    ] = None,
     output: Annotated[
         Path | None, typer.Option("--output", "-o", metavar="DIR", help="A folder for generated files only.")
     ] = None,
@@ -69,7 +70,11 @@ def gen(  # noqa: PLR0913  # one parameter per option
     Commit the generated files, and run rpcfw gen --check in CI to detect when they are
     out of date.
 
+    Without a module or package, this writes every output of [tool.rpcfw] in pyproject.toml,
+    and --schema rewrites the table's released file.
+
     Examples:
+      rpcfw gen
       rpcfw gen shop.contract -o shop/stubs
       rpcfw gen shop.contract -o shop/stubs --check
       rpcfw gen shop.contract --lang openapi -o api
@@ -80,6 +85,15 @@ def gen(  # noqa: PLR0913  # one parameter per option
     with reporting(as_json=json, debug=debug):
         from rpcfw._cli import gen as generator
 
+        if not targets:
+            _reject_target_options(context)
+            if schema and check:
+                raise CommandError("to check the released schema, use `rpcfw check`", Exit.USAGE)
+            if schema:
+                generator.save_released_schema()
+            else:
+                generator.generate_project(is_check=check, as_json=json)
+            return
         if from_proto and (schema or lang != "python"):
             raise CommandError("--from-proto generates Python code; remove --lang and --schema", Exit.USAGE)
         if not from_proto and (len(targets) > 1 or include or targets[0].endswith(".proto")):
@@ -99,16 +113,34 @@ def gen(  # noqa: PLR0913  # one parameter per option
             files = generator.files_from_proto(targets, output, include or [])
         else:
             files = generator.files_of(targets[0], output, language=lang, width=width)
-        (generator.check_files if check else generator.write_files)(files, as_json=json)
+        if check:
+            generator.check_files([files], command=files[0].command, as_json=json)
+        else:
+            generator.write_files([files], as_json=json)
+
+
+def _reject_target_options(context: typer.Context) -> None:
+    """Raise CommandError if `rpcfw gen` has an option that has no effect without a target."""
+    for name in ("from_proto", "include", "output", "lang", "width"):
+        source = context.get_parameter_source(name)
+        if source is None or source.name != "COMMANDLINE":
+            continue
+        flag = f"--{name.replace('_', '-')}"
+        if name in ("from_proto", "include"):
+            raise CommandError(f"{flag} requires .proto files as arguments", Exit.USAGE)
+        fix = "specify one, or remove the option to use [tool.rpcfw] in pyproject.toml"
+        raise CommandError(f"{flag} requires a module or package; {fix}", Exit.USAGE)
 
 
 def check(
     old: Annotated[
-        str, typer.Argument(metavar="OLD", help="A module, a package, a folder, or a schema file (*.json).")
-    ],
+        str | None,
+        typer.Argument(metavar="[OLD]", help="A module, a package, a folder, or a schema file (*.json)."),
+    ] = None,
     new: Annotated[
-        str, typer.Argument(metavar="NEW", help="The new version, in any of the forms that OLD accepts.")
-    ],
+        str | None,
+        typer.Argument(metavar="[NEW]", help="The new version, in any of the forms that OLD accepts."),
+    ] = None,
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
@@ -116,11 +148,22 @@ def check(
 
     A change is safe if old and new clients both work with old and new servers, and stored data still loads.
 
+    Without arguments, this checks every output of [tool.rpcfw] in pyproject.toml, and compares
+    the table's contract with its released file.
+
     Examples:
+      rpcfw check
       rpcfw check released.json shop.contract
       rpcfw check ../shop-1.0/shop shop --json
     """
     with reporting(as_json=json, debug=debug):
-        from rpcfw._cli.gen import check_versions
+        from rpcfw._cli.gen import check_project, check_versions
 
-        check_versions(old, new, as_json=json)
+        if old is None:
+            check_project(as_json=json)
+        elif new is None:
+            raise CommandError(
+                "missing argument NEW; specify both versions, or none to use [tool.rpcfw]", Exit.USAGE
+            )
+        else:
+            check_versions(old, new, as_json=json)
