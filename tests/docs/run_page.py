@@ -203,7 +203,7 @@ class Page:
         self._status = process.returncode or 0
         self._cwd = Path(where.read_text().rstrip("\n"))
         if command.startswith("rpcfw new "):
-            for path in self._cwd.rglob("*.py"):
+            for path in self._cwd.rglob("rpcfw.toml"):
                 path.write_text(self._addresses.real(path.read_text(encoding="utf-8")), encoding="utf-8")
         return printed.decode()
 

@@ -166,8 +166,9 @@ def test_a_new_project_passes_its_own_tests(tmp_path):
     command(tmp_path, "new", "greetings")
     plugin = ("--disable-plugin-autoload", "-p", "pytest_rpcfw")
     assert " passed" in python(tmp_path / "greetings", "-m", "pytest", "-q", *plugin)
-    command(tmp_path / "greetings", "gen", "contract.py", "-o", "stubs")
-    command(tmp_path / "greetings", "gen", "contract.py", "-o", "stubs", "--check")
+    command(tmp_path / "greetings", "gen")
+    command(tmp_path / "greetings", "gen", "--schema")
+    command(tmp_path / "greetings", "check")
 
 
 def test_the_registry_finds_a_server_and_stops_on_ctrl_c(folder):

@@ -191,7 +191,7 @@ def files() -> None:
     changed = pathlib.Path("released.json").read_text().replace('"sku"', '"number"')
     pathlib.Path("changed.json").write_text(changed)
     rpcfw("check", "released.json", "changed.json", "--json", code=5)
-    assert "wrote hall/contract.py" in rpcfw("new", "hall")
+    assert "wrote hall/contract/__init__.py" in rpcfw("new", "hall")
 
 
 def simulate() -> None:
