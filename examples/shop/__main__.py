@@ -15,17 +15,16 @@ from examples.shop.metrics import read_metrics
 from examples.shop.programs import ProgramEnded
 from examples.shop.report import print_metrics, print_steps, print_trace
 from examples.shop.tour import tour
-from examples.shop.traces import read_spans, trace_of
 
 
 async def show(folder: Path, console: Console, *, stay: bool) -> bool:
     """Start the shop, run the tour and print the results. Return True if every step succeeded."""
     console.print("starting a registry, three services with two workers each, and the web application ...")
     async with launched(folder) as shop:
-        steps, request_id = await tour(shop)
+        steps, trace = await tour(shop)
         print_steps(console, steps)
         console.print("\nTrace of the payment:")
-        print_trace(console, trace_of(request_id, read_spans(folder)))
+        print_trace(console, trace)
         console.print("\nPrometheus metrics:")
         print_metrics(console, await read_metrics(shop.metrics))
         if stay:

@@ -1,22 +1,21 @@
 """The cart service. It gets prices from the catalog and charges orders through the payment service."""
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator
+from pathlib import Path
 
 import rpcfw
 from examples.shop.contract import Cart, Catalog, Line, Order, Payment, Receipt
-from examples.shop.deployment import ServiceSettings, connect, serve
 from examples.shop.orders import Orders
+from examples.shop.tokens import authentication
 
 
 class CartService(Cart):
     """Keeps carts and orders, and calls the two other services on behalf of the customer."""
 
-    def __init__(self, orders: Orders, catalog: Catalog, payment: Payment) -> None:
-        self._orders = orders
+    def __init__(self, catalog: Catalog, payment: Payment, path: Path = Path("cart.db")) -> None:
         self._catalog = catalog
         self._payment = payment
+        self._orders = Orders(path)
 
     @rpcfw.in_thread
     def contents(self) -> list[Line]:
@@ -43,10 +42,6 @@ def customer() -> str:
     return rpcfw.current_call().principal.name
 
 
-@contextlib.asynccontextmanager
-async def create() -> AsyncIterator[rpcfw.Server]:
-    """Create the server for ``rpcfw run examples.shop.cart:create``, and close its client afterward."""
-    settings = ServiceSettings.from_environment()
-    async with connect(settings) as client:
-        orders = Orders(settings.folder / "cart.db")
-        yield serve("cart", CartService(orders, client.stub(Catalog), client.stub(Payment)), settings)
+def create(catalog: Catalog, payment: Payment) -> rpcfw.Server:
+    """Add authentication to the service. `rpcfw run` passes the stubs."""
+    return rpcfw.serve(CartService(catalog, payment), middleware=[authentication()])

@@ -7,8 +7,8 @@ from pathlib import Path
 import rpcfw
 from examples.shop.contract import Catalog, Product, UnknownProduct
 from examples.shop.database import opened
-from examples.shop.deployment import ServiceSettings, serve
 from examples.shop.products import products
+from examples.shop.tokens import authentication
 
 POLL_S = 0.2
 
@@ -78,6 +78,5 @@ class CatalogService(Catalog):
 
 
 def create() -> rpcfw.Server:
-    """Create the server for ``rpcfw run examples.shop.catalog:create``."""
-    settings = ServiceSettings.from_environment()
-    return serve("catalog", CatalogService(settings.folder / "catalog.db", products()), settings)
+    """Add authentication to the service."""
+    return rpcfw.serve(CatalogService(Path("catalog.db"), products()), middleware=[authentication()])

@@ -2,7 +2,7 @@
 
 import contextlib
 import dataclasses
-import sys
+import sysconfig
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 
@@ -10,10 +10,12 @@ import rpcfw
 from examples.shop.accounts import Accounts
 from examples.shop.programs import Program, running
 from examples.shop.tokens import make_keys
+from examples.shop.traces import Collector, collecting
 
+SETTINGS = Path(__file__).with_name("rpcfw.toml")
+SCRIPTS = Path(sysconfig.get_path("scripts"))
 SERVICES = ("catalog", "payment", "cart")
 HTTP_SERVICES = ("catalog", "cart")
-WORKERS = 2
 PASSWORDS = {"ada": "countess", "grace": "admiral"}
 """Ada is a customer and Grace is a staff member."""
 
@@ -29,6 +31,7 @@ class RunningShop:
         metrics: URLs of the services' metrics endpoints.
         folder: the directory that contains the databases and logs.
         services: the service processes by name.
+        collector: has the spans of all processes.
     """
 
     url: str
@@ -37,6 +40,7 @@ class RunningShop:
     metrics: Sequence[str]
     folder: Path
     services: Mapping[str, Program]
+    collector: Collector
 
 
 @contextlib.asynccontextmanager
@@ -52,26 +56,26 @@ async def launched(folder: Path, cors_origins: Sequence[str] = ()) -> AsyncItera
     async with contextlib.AsyncExitStack() as stack:
         endpoint = (await stack.enter_async_context(rpcfw.naming.serve("tcp://127.0.0.1:0"))).endpoint
         registry = f"rpcfw://{endpoint.host}:{endpoint.port}"
-        environment = {"SHOP_FOLDER": str(folder), "SHOP_REGISTRY": registry}
+        collector = stack.enter_context(collecting())
+        # The registry has a free port instead of the one in the file, so that several shops can run at once.
+        settings = {"RPCFW_CONFIG": str(SETTINGS), "RPCFW_SERVER__REGISTRIES": registry}
 
-        async def start(name: str, module: str, arguments: str) -> Program:
-            command = [sys.executable, "-m", module, *arguments.split()]
+        async def start(name: str, program: str, arguments: str) -> Program:
+            command = [str(SCRIPTS / "opentelemetry-instrument"), str(SCRIPTS / program), *arguments.split()]
+            environment = settings | collector.environment(name)
             return await stack.enter_async_context(running(name, command, environment, folder))
 
-        options = (
-            f"--workers {WORKERS} --listen tcp://127.0.0.1:0 --metrics 127.0.0.1:0 --register {registry}"
-        )
         http = " --http --mcp" + "".join(f" --cors-origin {origin}" for origin in cors_origins)
         services = {}
         for name in SERVICES:
-            arguments = f"run examples.shop.{name}:create {options}{http if name in HTTP_SERVICES else ''}"
+            arguments = f"run examples.shop.{name}:create{http if name in HTTP_SERVICES else ''}"
             services[name] = await start(name, "rpcfw", arguments)
         website = await start("website", "uvicorn", "--factory examples.shop.website:create --port 0")
 
         metrics = []
         for service in services.values():
             await service.printed("registered at")
-            metrics += await service.printed(r"metrics: (\S+)")
-        apis = {name: (await services[name].printed(r"HTTP: (\S+)"))[0] for name in HTTP_SERVICES}
+            metrics += await service.printed(r"metrics: (http://[\d.:]+/metrics)")
+        apis = {name: (await services[name].printed(r"HTTP: (http://[\d.:]+)"))[0] for name in HTTP_SERVICES}
         (url,) = await website.printed(r"running on (\S+)")
-        yield RunningShop(url, apis, registry, metrics, folder, services)
+        yield RunningShop(url, apis, registry, metrics, folder, services, collector)

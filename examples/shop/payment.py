@@ -5,7 +5,7 @@ from pathlib import Path
 import rpcfw
 from examples.shop.contract import CardDeclined, Payment, Receipt
 from examples.shop.database import opened
-from examples.shop.deployment import ServiceSettings, serve
+from examples.shop.tokens import authentication
 
 DECLINED_CARD = "4000 0000 0000 0002"
 LOST_REPLY_CARD = "4000 0000 0000 0119"
@@ -18,7 +18,7 @@ class PaymentService(Payment):
     The order ID is the primary key, so a repeated charge has no effect, even on another worker or after a restart.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path = Path("payment.db")) -> None:
         self._path = path
         with opened(path) as database:
             database.execute(
@@ -43,6 +43,5 @@ class PaymentService(Payment):
 
 
 def create() -> rpcfw.Server:
-    """Create the server for ``rpcfw run examples.shop.payment:create``."""
-    settings = ServiceSettings.from_environment()
-    return serve("payment", PaymentService(settings.folder / "payment.db"), settings)
+    """Add authentication to the service."""
+    return rpcfw.serve(PaymentService(), middleware=[authentication()])

@@ -38,29 +38,31 @@ class Program:
             await asyncio.sleep(0.05)  # poll the file for new output
         return found
 
-    async def end(self) -> None:
-        """Stop the process gracefully, and kill it if that takes too long."""
+    async def end(self) -> int:
+        """Stop the process gracefully, and kill it if that takes too long. Return its exit status."""
         for signal in (self._process.terminate, self._process.kill):
             with contextlib.suppress(ProcessLookupError, TimeoutError):
                 signal()
                 async with asyncio.timeout(END_S):
                     await self._process.wait()
+        return await self._process.wait()
 
 
 @contextlib.asynccontextmanager
 async def running(
     name: str, command: Sequence[str], environment: Mapping[str, str], folder: Path
 ) -> AsyncIterator[Program]:
-    """Run a command in the project directory, and stop it when the block exits."""
+    """Run a command in `folder`, where it can import the examples, and stop it when the block exits."""
     output = folder / f"{name}.log"
+    paths = [str(PROJECT), os.environ.get("PYTHONPATH", "")]
     with output.open("wb") as file:
         process = await asyncio.create_subprocess_exec(
             *command,
             stdin=DEVNULL,
             stdout=file,
             stderr=STDOUT,
-            cwd=PROJECT,
-            env={**os.environ, **environment},
+            cwd=folder,
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths)), **environment},
             process_group=0,  # only the parent receives Ctrl-C; it then stops the children gracefully
         )
     program = Program(name, process, output)

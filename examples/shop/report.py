@@ -21,9 +21,9 @@ def print_steps(console: Console, steps: Sequence[Step]) -> None:
 
 def print_trace(console: Console, spans: Sequence[Span]) -> None:
     """Print a trace as a tree of spans."""
-    trees: dict[str | None, Tree] = {}
+    trees: dict[bytes, Tree] = {}
     for span in spans:
-        took_ms = (span.ended_at - span.began_at).total_seconds() * 1000
+        took_ms = (span.ended_ns - span.began_ns) / 1e6
         label = f"{span.name}  [dim]{span.service} {span.pid}, {took_ms:.0f} ms[/]"
         if span.failed:
             label += "  [red]failed[/]"

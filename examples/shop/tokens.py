@@ -11,7 +11,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from rpcfw.auth import JwtTokens
+from rpcfw.auth import JwtTokens, Login
 
 ALGORITHM = "EdDSA"
 ISSUER = "shop-website"
@@ -42,6 +42,6 @@ def sign_token(private_key: str, name: str, roles: Sequence[str]) -> str:
     return jwt.encode(claims, key, ALGORITHM)
 
 
-def known_tokens(folder: Path) -> JwtTokens:
-    """Return the authenticator that services use to verify tokens."""
-    return JwtTokens(folder / "login.pub", algorithms=[ALGORITHM], issuer=ISSUER, audience=AUDIENCE)
+def authentication() -> Login:
+    """Return the middleware that verifies tokens with the public key in the working directory."""
+    return Login(JwtTokens(Path("login.pub"), algorithms=[ALGORITHM], issuer=ISSUER, audience=AUDIENCE))

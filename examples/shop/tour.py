@@ -9,12 +9,15 @@ from typing import Any
 import httpx
 
 from examples.shop.database import opened
-from examples.shop.launch import PASSWORDS, WORKERS, RunningShop
+from examples.shop.launch import PASSWORDS, RunningShop
 from examples.shop.metrics import read_metrics
 from examples.shop.payment import DECLINED_CARD, LOST_REPLY_CARD
-from examples.shop.traces import read_spans
+from examples.shop.traces import Span
 
 SEARCH = "/products?text=red+teapot"
+SERVING = r"serving .*\(pid (\d+)\)"
+SEARCH_SPANS = 3
+PAYMENT_SPANS = 7
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -51,8 +54,8 @@ class Person:
         return answer
 
 
-async def tour(shop: RunningShop) -> tuple[list[Step], str]:
-    """Run the tour. Return its steps and the request ID of the payment."""
+async def tour(shop: RunningShop) -> tuple[list[Step], list[Span]]:
+    """Run the tour. Return its steps and the trace of the payment."""
     steps: list[Step] = []
     async with httpx.AsyncClient(base_url=shop.url, timeout=30.0) as browser:
         guest, ada, grace = (Person(name, browser, steps) for name in ("guest", "ada", "grace"))
@@ -81,16 +84,22 @@ async def tour(shop: RunningShop) -> tuple[list[Step], str]:
         paid = await ada.ask("pays, and the bank's first reply is lost", "POST", payment, unlucky)
         request_id = paid.headers["X-Request-ID"]
         steps.append(await look_for_request(shop, request_id))
+        trace = await shop.collector.trace_of(request_id, PAYMENT_SPANS)
+        steps.append(Step("system", "looks up the trace", f"{len(trace)} spans", len(trace) == PAYMENT_SPANS))
         await ada.ask("repeats the payment", "POST", payment, unlucky)
         steps.append(look_at_charges(shop, order["total_cents"]))
         steps.append(await look_at_metrics(shop))
-    return steps, request_id
+    return steps, trace
 
 
 async def kill_worker(shop: RunningShop, browser: httpx.AsyncClient) -> Step:
     """Kill the catalog worker that handles searches, and keep searching until it has been replaced."""
-    pid = [span.pid for span in read_spans(shop.folder) if span.service == "catalog"][-1]
-    restarted = asyncio.create_task(shop.services["catalog"].printed(r"serving .*\(pid (\d+)\)", WORKERS + 1))
+    catalog = shop.services["catalog"]
+    workers = await catalog.printed(SERVING)
+    request_id = (await browser.get(SEARCH)).headers["X-Request-ID"]
+    trace = await shop.collector.trace_of(request_id, SEARCH_SPANS)
+    (pid,) = [span.pid for span in trace if span.service == "catalog"]
+    restarted = asyncio.create_task(catalog.printed(SERVING, len(workers) + 1))
     statuses = []
     os.kill(pid, signal.SIGKILL)
     while not restarted.done():

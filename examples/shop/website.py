@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 from typing import Annotated
 
 from fastapi import APIRouter, Body, Depends, FastAPI, HTTPException, Request, Response
@@ -12,6 +13,7 @@ from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 from opentelemetry import trace
 
 import rpcfw
+import rpcfw.config
 from examples.shop.accounts import Accounts
 from examples.shop.contract import (
     CardDeclined,
@@ -29,9 +31,7 @@ from examples.shop.contract import (
     UnknownOrder,
     UnknownProduct,
 )
-from examples.shop.deployment import ServiceSettings, connect
 from examples.shop.tokens import sign_token
-from examples.shop.traces import write_traces
 
 STATUS_OF_ERROR = {UnknownProduct: 404, UnknownOrder: 404, NothingToOrder: 409, CardDeclined: 402}
 STATUS_OF_CODE = {
@@ -139,26 +139,21 @@ async def answer_undeclared(request: Request, error: rpcfw.RpcError) -> Response
     return JSONResponse({"error": error.code.name}, STATUS_OF_CODE.get(error.code, 500))
 
 
-def website(client: rpcfw.Client, accounts: Accounts, private_key: str) -> FastAPI:
-    """Create the application. It closes the client on shutdown."""
+@contextlib.asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    """Keep a client open for the services that the settings name."""
+    async with rpcfw.config.connect() as client:
+        app.state.client = client
+        yield
 
-    @contextlib.asynccontextmanager
-    async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-        async with client:
-            yield
 
+def create() -> FastAPI:
+    """Create the application for ``uvicorn --factory examples.shop.website:create``."""
     app = FastAPI(title="Shop", lifespan=lifespan, telemetry={"operation_spans": False})
-    app.state.client, app.state.accounts, app.state.private_key = client, accounts, private_key
+    app.state.accounts = Accounts(Path("accounts.db"))
+    app.state.private_key = Path("login.key").read_text()
     app.include_router(router)
     app.middleware("http")(name_request)
     app.exception_handler(rpcfw.ServiceError)(answer_declared)
     app.exception_handler(rpcfw.RpcError)(answer_undeclared)
     return app
-
-
-def create() -> FastAPI:
-    """Create the application for ``uvicorn --factory examples.shop.website:create``."""
-    settings = ServiceSettings.from_environment()
-    write_traces("website", settings.folder)
-    private_key = (settings.folder / "login.key").read_text()
-    return website(connect(settings), Accounts(settings.folder / "accounts.db"), private_key)

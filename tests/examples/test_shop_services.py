@@ -50,7 +50,7 @@ async def payment(tmp_path: Path) -> AsyncIterator[Payment]:
 
 @pytest.fixture
 async def cart(tmp_path: Path, catalog: Catalog, payment: Payment) -> AsyncIterator[Cart]:
-    service = CartService(Orders(tmp_path / "cart.db"), catalog, payment)
+    service = CartService(catalog, payment, tmp_path / "cart.db")
     async with in_memory(service, middleware=[AS_ADA]) as client:
         yield client.stub(Cart)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tomllib
 from collections.abc import AsyncIterator, Awaitable
 from pathlib import Path
 
@@ -13,16 +14,15 @@ from examples.shop.accounts import Accounts
 from examples.shop.cart import CartService
 from examples.shop.catalog import CatalogService
 from examples.shop.contract import Catalog, Payment, Product
-from examples.shop.deployment import HANDED_ON
-from examples.shop.orders import Orders
+from examples.shop.launch import SETTINGS
 from examples.shop.payment import DECLINED_CARD, LOST_REPLY_CARD, PaymentService
-from examples.shop.tokens import known_tokens, make_keys
-from examples.shop.website import website
-from rpcfw.auth import Login
+from examples.shop.tokens import authentication, make_keys
+from examples.shop.website import create
 from rpcfw.middleware import Propagate
 from rpcfw.testing.memory import in_memory
 
 TEAPOT = Product("P1", "small red tin teapot", 900)
+PROPAGATED = tomllib.loads(SETTINGS.read_text())["rpcfw"]["client"]["propagate"]
 
 
 class Hops:
@@ -45,19 +45,23 @@ def hops() -> Hops:
 
 
 @pytest.fixture
-async def browser(tmp_path: Path, hops: Hops) -> AsyncIterator[httpx.AsyncClient]:
+async def browser(
+    tmp_path: Path, hops: Hops, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[httpx.AsyncClient]:
+    monkeypatch.chdir(tmp_path)
     make_keys(tmp_path)
     accounts = Accounts(tmp_path / "accounts.db")
     accounts.add("ada", "countess", ["customer"])
-    login = Login(known_tokens(tmp_path))
+    login = authentication()
     catalog = CatalogService(tmp_path / "catalog.db", [TEAPOT])
     payment = PaymentService(tmp_path / "payment.db")
     async with in_memory(
-        catalog, payment, middleware=[login, hops], client_middleware=[Propagate(*HANDED_ON)]
+        catalog, payment, middleware=[login, hops], client_middleware=[Propagate(*PROPAGATED)]
     ) as behind_cart:
-        cart = CartService(Orders(tmp_path / "cart.db"), behind_cart.stub(Catalog), behind_cart.stub(Payment))
+        cart = CartService(behind_cart.stub(Catalog), behind_cart.stub(Payment))
         async with in_memory(catalog, cart, middleware=[login]) as client:
-            app = website(client, accounts, (tmp_path / "login.key").read_text())
+            app = create()
+            app.state.client = client  # ASGITransport does not run the lifespan
             transport = httpx.ASGITransport(app)
             async with httpx.AsyncClient(transport=transport, base_url="http://shop") as browser:
                 yield browser
