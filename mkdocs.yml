@@ -57,6 +57,7 @@ nav:
       - guide/errors.md
       - guide/servers.md
       - guide/dependencies.md
+      - guide/calling-services.md
       - guide/http.md
       - guide/authentication.md
       - guide/testing.md
