@@ -116,12 +116,14 @@ nav:
       - cluster/overload.md
       - cluster/traffic-rules.md
       - cluster/editing-rules.md
+      - cluster/moving-registries.md
       - cluster/custom-registries.md
   - Operations:
       - operations/configuration.md
       - operations/graceful-shutdown.md
       - operations/load-balancers.md
       - operations/observability.md
+      - operations/slow-calls.md
       - operations/console.md
       - operations/security.md
       - operations/troubleshooting.md
