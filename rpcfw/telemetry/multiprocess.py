@@ -8,6 +8,7 @@ Only the library's own metric classes write those files, so each call updates th
 # pyright: reportMissingImports=false
 
 import asyncio
+import functools
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -16,6 +17,7 @@ from prometheus_client import Counter, Gauge, Histogram
 
 from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.observers.observer import ObservedCall, Side
+from rpcfw.errors import Code
 from rpcfw.telemetry.calls import CallMetrics
 from rpcfw.telemetry.measurement import PROMETHEUS_UNITS, Measurement, MetricKind, prometheus_name
 from rpcfw.telemetry.outcomes import OK, declared_name, error_type
@@ -96,6 +98,7 @@ class SharedCallMetrics(CallMetrics):
     ) -> None:
         super().__init__(Side.CLIENT, target, on_first)
         self._files = files
+        self._series = functools.cache(self._find_series)
 
     def counter(self, method: MethodSpec) -> None:
         """Return None, because every call needs `begin` and `end`."""
@@ -105,26 +108,28 @@ class SharedCallMetrics(CallMetrics):
         if not self.methods:  # the buckets can change until the first call
             for measurement in self.measure():
                 self._files.declare(measurement, self.buckets_s)
-        self._files.series(_IN_PROGRESS, self._labels_of(seen.call.method.path)).inc()
+        self._series(_IN_PROGRESS, seen.call.method.path).inc()
         return super().begin(seen)
 
     def end(self, seen: ObservedCall, token: Any) -> None:
         """Record the end of a call."""
         super().end(seen, token)
-        series = self._files.series
-        labels = self._labels_of(seen.call.method.path)
-        series(_IN_PROGRESS, labels).dec()
-        outcome = {**labels, "rpc.status_code": OK}
-        if seen.code is not None:
-            declared = declared_name(seen.call.method, seen.error)
-            outcome["rpc.status_code"] = seen.code.name
-            outcome["error.type"] = error_type(seen.code, Side.CLIENT, declared)
-            if declared:
-                series("rpcfw.client.declared_errors", outcome).inc()
-            if seen.refused:
-                series("rpcfw.client.refused_calls", outcome).inc()
-        series("rpc.client.call.duration", outcome).observe(seen.duration_s)
-        if seen.call.method.kind is not CallKind.UNARY:
-            series("rpcfw.client.items_sent", labels).inc(seen.items_sent)
-            series("rpcfw.client.items_received", labels).inc(seen.items_received)
+        method = seen.call.method
+        self._series(_IN_PROGRESS, method.path).dec()
+        declared = "" if seen.code is None else declared_name(method, seen.error)
+        self._series("rpc.client.call.duration", method.path, seen.code, declared).observe(seen.duration_s)
+        if declared:
+            self._series("rpcfw.client.declared_errors", method.path, seen.code, declared).inc()
+        if seen.refused:
+            self._series("rpcfw.client.refused_calls", method.path, seen.code).inc()
+        if method.kind is not CallKind.UNARY:
+            self._series("rpcfw.client.items_sent", method.path).inc(seen.items_sent)
+            self._series("rpcfw.client.items_received", method.path).inc(seen.items_received)
         self._files.write_state_soon(seen.ended_at)
+
+    def _find_series(self, name: str, path: str, code: Code | None = None, declared: str = "") -> Any:
+        labels = {**self._labels_of(path), "rpc.status_code": OK}
+        if code is not None:
+            labels["rpc.status_code"] = code.name
+            labels["error.type"] = error_type(code, Side.CLIENT, declared)
+        return self._files.series(name, labels)

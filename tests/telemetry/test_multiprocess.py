@@ -6,7 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+from prometheus_client import CollectorRegistry
 from prometheus_client.multiprocess import MultiProcessCollector
+
+from rpcfw.health import Health
+from rpcfw.telemetry import prometheus
+from rpcfw.telemetry.multiprocess import MetricFiles
+from tests.support.harness import Harness
 
 WORKER = """
 import asyncio, contextlib, json
@@ -81,3 +88,17 @@ def add(totals: dict[Series, float], name: str, labels: dict[str, str], value: f
     if value and not name.endswith("_sum"):
         series = name, frozenset(pair for pair in labels.items() if pair[0] != "pid")
         totals[series] = totals.get(series, 0) + value
+
+
+async def test_a_repeated_call_does_not_look_up_its_series(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", "unused")  # the library has already chosen to use no files
+    monkeypatch.setattr(prometheus, "REGISTRY", registry := CollectorRegistry())
+    server = await harness.serve()
+    health = harness.connect(server, observers=[prometheus.PrometheusMetrics(registry)]).stub(Health)
+    await health.check()
+    lookups: list[object] = []
+    monkeypatch.setattr(MetricFiles, "series", lambda *arguments: lookups.append(arguments))
+    await health.check()
+    assert not lookups
