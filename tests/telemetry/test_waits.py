@@ -196,3 +196,11 @@ async def test_a_server_without_metrics_or_tracing_times_nothing(
     reports = harness.connect(server).stub(Reports)
     for pool in ("thread", "reserved_thread"):
         await call(reports, pool, tmp_path)
+
+
+async def test_a_call_that_is_not_sampled_is_not_timed(
+    harness: Harness, spans: Spans, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(waits, "Wait", None)
+    server = await harness.serve(Reports(), observers=[Tracing(spans.provider, sample_ratio=0)])
+    await call(harness.connect(server).stub(Reports), "thread", tmp_path)

@@ -61,7 +61,7 @@ class Wait:
 
 
 class TimedWork:
-    """A function for a pool, whose start ends a wait."""
+    """A function for the process pool, whose start ends a wait."""
 
     def __init__(self, function: Callable[..., Any], wait: Wait) -> None:
         self.function = function
@@ -73,11 +73,14 @@ class TimedWork:
 
 
 def begin_wait(call: Call | None, pool: Pool) -> Wait | None:
-    """Begin a wait, or return None unless the call belongs to a server with metrics or tracing."""
+    """Begin a wait, or return None unless the call's server has metrics or records a span for it."""
     if call is None or (context := context_of(call)) is None:
         return None
     _, dispatcher = context.locate()
     if dispatcher is None or not dispatcher.observers.times_waits:
+        return None
+    is_observed = context.observation is not None and context.observation.begun
+    if not is_observed and not dispatcher.observers.wait_counters:
         return None
     return Wait(call, pool, context, dispatcher.observers)
 
