@@ -191,6 +191,12 @@ class Stock:
     async def left(self) -> int:
         return 3
 """
+OWN_EXPORTER_ONLY = {
+    "OTEL_PYTHON_CONFIGURATOR": "none",  # APP sets the provider
+    "OTEL_TRACES_EXPORTER": "none",  # opentelemetry-distro defaults to OTLP
+    "OTEL_METRICS_EXPORTER": "none",
+    "OTEL_LOGS_EXPORTER": "none",
+}
 
 
 @pytest.mark.parametrize("flags", [["--workers", "2"], ["--reload"]], ids=["workers", "reload"])
@@ -202,7 +208,7 @@ async def test_the_real_program_traces_the_processes_of_rpcfw_run(tmp_path: Path
         *(sys.executable, "-m", "rpcfw", "run", "app:Stock", "--listen", url, *flags),
         cwd=tmp_path,
         stdout=asyncio.subprocess.PIPE,
-        env=os.environ | {"OTEL_PYTHON_CONFIGURATOR": "none", "OTEL_PYTHON_DISTRO": "none"},
+        env=os.environ | OWN_EXPORTER_ONLY,
     )
     try:
         assert process.stdout is not None
