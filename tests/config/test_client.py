@@ -74,6 +74,12 @@ async def test_a_client_reads_only_the_registries_of_the_server_table(
     assert not caplog.records
 
 
+async def test_a_client_ignores_a_variable_named_like_the_server_table(saved, servers, monkeypatch):
+    monkeypatch.setenv("RPCFW_SERVER", "the application's own variable")
+    async with connect(saved(servers)) as client:
+        await client.stub(Back).metadata()
+
+
 async def test_a_registry_without_a_scheme_is_the_built_in_one(saved, back):
     async with rpcfw.naming.serve("tcp://127.0.0.1:0") as registry, rpcfw.serve(back) as server:
         address = f"127.0.0.1:{registry.endpoint.port}"
