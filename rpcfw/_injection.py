@@ -1,7 +1,6 @@
 """Provides stubs to the constructors and factories that rpcfw calls, in `rpcfw run` and in `in_memory`.
 
-`stub_classes` reads the parameters before any client exists, so that a program without such parameters opens none.
-`Stubs` then creates the arguments.
+`stub_classes` checks the parameters before any client exists. `Stubs` then creates the arguments.
 """
 
 import contextlib
@@ -9,12 +8,19 @@ import dataclasses
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, SupportsInt
+from typing import Any
 
 from rpcfw import blocking
 from rpcfw._client.client import Client
 from rpcfw._client.loop_thread import BorrowedLoop
-from rpcfw._core.hints import Unresolved, annotations_of, read_annotations, signature_of, unwrapped
+from rpcfw._core.hints import (
+    Unresolved,
+    annotations_of,
+    constructor_of,
+    read_annotations,
+    required_parameters,
+    unwrapped,
+)
 from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._core.interface import spec_of, specs_of
 from rpcfw._core.interface.signature import default_offload
@@ -26,9 +32,6 @@ from rpcfw.errors import InterfaceError
 
 type StubClass = type[Stub] | type[BlockingStub]
 
-_PROTOCOL_INIT = SupportsInt.__init__
-"""The constructor that `typing` gives to every protocol. It passes its arguments on to the next real constructor."""
-
 
 def stub_classes(target: Callable[..., Any]) -> dict[str, StubClass]:
     """Return the stub class for each required parameter of a service class or a factory.
@@ -36,14 +39,10 @@ def stub_classes(target: Callable[..., Any]) -> dict[str, StubClass]:
     Raises:
         InterfaceError: A required parameter cannot receive a stub.
     """
-    function = _constructing_class(target) if isinstance(target, type) else target
     classes = {}
-    for name, parameter in signature_of(function).parameters.items():
-        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-        if is_variadic or parameter.default is not parameter.empty:
-            continue
+    for name, parameter in required_parameters(target).items():
         try:
-            classes[name] = _stub_class(_declared_class(function, parameter))
+            classes[name] = _stub_class(_declared_class(constructor_of(target), parameter))
             if isinstance(target, type) and is_replicated_service(spec_of(target)):
                 raise InterfaceError("a replicated service must be deterministic, so it cannot call others")
         except InterfaceError as error:
@@ -55,16 +54,6 @@ def cannot_provide(target: object, parameter: str, reason: object) -> str:
     """Return the error message for a parameter of a class or factory that gets no stub."""
     name = getattr(target, "__qualname__", target)
     return f"cannot provide the parameter {parameter!r} of {name}: {reason}"
-
-
-def _constructing_class(cls: type[Any]) -> type:
-    """Return a class with the real constructor's signature, which a protocol among the earlier bases would hide."""
-    if cls.__init__ is not _PROTOCOL_INIT:
-        return cls
-    base = next(base for base in cls.__mro__ if vars(base).get("__init__") not in (None, _PROTOCOL_INIT))
-    return (
-        base if inspect.isfunction(vars(base)["__init__"]) else cls
-    )  # a built-in class may have no signature
 
 
 def _declarer(target: Any, name: str) -> Any:

@@ -196,6 +196,17 @@ def create(catalog: CatalogBlockingStub, other: CatalogStub) -> rpcfw.Server:
     assert "rpcfw://" not in str(sys.argv), "the URL of a registry may contain a password"
     return rpcfw.serve(Pricing(catalog), middleware=[Login(lambda call: Principal("ada"))])
 """
+ALONE = """
+import sys
+import rpcfw
+
+@rpcfw.service
+class Alone:
+    def __init__(self) -> None:
+        print("has a client:", "rpcfw._client.client" in sys.modules)
+
+    async def ping(self) -> None: ...
+"""
 LISTEN = ("--listen", "tcp://127.0.0.1:0")
 
 
@@ -261,3 +272,9 @@ def test_a_stub_without_servers_is_a_usage_error(front: Path, start: Start):
     running = start("run", "front:Pricing", *LISTEN)
     assert running.code() == Exit.USAGE
     assert re.search(r"'catalog' of Pricing.*rpcfw\.client\.servers", running.text)
+
+
+@pytest.mark.slow
+def test_a_service_without_stubs_does_not_import_the_client(folder: Path, start: Start):
+    (folder / "alone.py").write_text(ALONE)
+    assert "False" in start("run", "alone:Alone", *LISTEN).wait_for("has a client:")

@@ -31,7 +31,15 @@ from rpcfw._core.hints.variables import (
     is_unbound_name,
     substitute,
 )
-from rpcfw._core.hints.written import annotations_of, parts_of, rebuilt, set_annotations, signature_of
+from rpcfw._core.hints.written import (
+    annotations_of,
+    constructor_of,
+    parts_of,
+    rebuilt,
+    required_parameters,
+    set_annotations,
+    signature_of,
+)
 
 __all__ = [
     "ARRAYS",
@@ -51,6 +59,7 @@ __all__ = [
     "class_bindings",
     "class_hints",
     "class_of",
+    "constructor_of",
     "field_hints",
     "function_hints",
     "is_alias",
@@ -63,6 +72,7 @@ __all__ = [
     "parts_of",
     "read_annotations",
     "rebuilt",
+    "required_parameters",
     "resolved",
     "set_annotations",
     "signature_of",

@@ -7,7 +7,10 @@ imported under `if TYPE_CHECKING:`. Use these functions instead of `__annotation
 import inspect
 from annotationlib import Format, call_evaluate_function, get_annotations
 from collections.abc import Callable
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, SupportsInt, TypeVar, Union, get_args, get_origin
+
+_PROTOCOL_INIT = SupportsInt.__init__
+"""The constructor that `typing` gives to every protocol. It passes its arguments on to the next real constructor."""
 
 
 def annotations_of(owner: Any, form: Format = Format.FORWARDREF) -> dict[str, Any]:
@@ -74,3 +77,22 @@ def set_annotations(cls: type, annotations: dict[str, Any]) -> None:
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return the signature of a callable. Unknown names in its annotations become forward references."""
     return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+
+
+def required_parameters(target: Callable[..., Any]) -> dict[str, inspect.Parameter]:
+    """Return the parameters that a call of a class or function must provide."""
+    return {
+        name: parameter
+        for name, parameter in signature_of(constructor_of(target)).parameters.items()
+        if parameter.default is parameter.empty
+        and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+    }
+
+
+def constructor_of(target: Any) -> Any:
+    """Return `target`, or its base class with the real constructor if a protocol among the earlier bases hides it."""
+    if not isinstance(target, type) or inspect.getattr_static(target, "__init__") is not _PROTOCOL_INIT:
+        return target
+    base = next(base for base in target.__mro__ if vars(base).get("__init__") not in (None, _PROTOCOL_INIT))
+    # A built-in class may have no signature.
+    return base if inspect.isfunction(vars(base)["__init__"]) else target
