@@ -145,10 +145,12 @@ class Stubs:
         self._blocking_client = BlockingClient._sharing(client, self._loop)
 
     def create(self, classes: dict[str, StubClass]) -> dict[str, Stub | BlockingStub]:
-        """Return the arguments for a result of `stub_classes`. They connect in the background, so cycles work."""
+        """Return the arguments for a result of `stub_classes`. It waits for no connection, so cycles work."""
         stubs: dict[str, Stub | BlockingStub] = {}
         for name, cls in classes.items():
-            self._client.watch(cls.service.interface)
+            # A fixed address may be that of this process, which is not listening yet.
+            if self._client._own_registry is not None:
+                self._client.watch(cls.service.interface)
             if issubclass(cls, BlockingStub):
                 stubs[name] = cls(self._blocking_client)
             else:

@@ -17,6 +17,7 @@ from rpcfw import naming
 from rpcfw._cli.output import CommandError, Exit
 from rpcfw._cli.serve.app_loader import load, opened
 from rpcfw.telemetry.statistics import StatisticsService
+from rpcfw.transport import MemoryTransport
 from tests.cli.conftest import TIMEOUT_S, Start
 
 
@@ -99,6 +100,12 @@ async def test_one_client_serves_all_and_closes_after_the_services(open_app, eve
     async with open_app(create_all):
         pass
     assert events == ["connect", 8, "close"]
+
+
+async def test_a_fixed_address_is_not_tried_before_the_first_call():
+    client = rpcfw.connect("mem://own", transports={"mem": MemoryTransport()}, cluster=rpcfw.ClusterOptions())
+    async with opened(Pricing, connect=lambda: client):
+        assert not client.nodes
 
 
 async def test_no_client_is_opened_for_defaults(open_app, events):
