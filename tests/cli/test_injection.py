@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import os
 import re
 import signal
 import sys
@@ -285,3 +286,13 @@ def test_a_stub_without_servers_is_a_usage_error(front: Path, start: Start):
 def test_a_service_without_stubs_does_not_import_the_client(folder: Path, start: Start):
     (folder / "alone.py").write_text(ALONE)
     assert "False" in start("run", "alone:Alone", *LISTEN).wait_for("has a client:")
+
+
+@pytest.mark.slow
+def test_a_missing_metrics_package_is_reported_as_without_stubs(front: Path, start: Start, monkeypatch):
+    (front.parent / "prometheus_client.py").write_text("raise ModuleNotFoundError(name='prometheus_client')")
+    monkeypatch.setenv("PYTHONPATH", str(front.parent), prepend=os.pathsep)
+    monkeypatch.setenv("RPCFW_CLIENT__SERVERS", "tcp://127.0.0.1:7000")  # never called
+    running = start("run", "front:Pricing", *LISTEN, "--metrics", "127.0.0.1:0")
+    assert running.code() == Exit.FAILED
+    assert "error: --metrics: PrometheusMetrics requires" in running.text
