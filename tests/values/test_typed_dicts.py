@@ -67,15 +67,31 @@ def test_extra_items_are_rejected_outside_pydantic_classes(declared):
         echo_of(declared)
 
 
-def test_extra_items_are_rejected_in_a_result():
-    with pytest.raises(rpcfw.InterfaceError, match="Echo/get: the extra_items of Labels would be lost"):
-        rpcfw.serve(echo_of(Job))
+async def test_extra_items_arrive_in_a_result_without_secrets():
+    class Open(TypedDict, extra_items=Any):
+        app: str
+
+    model = pydantic.create_model("Job", labels=Open)
+
+    @rpcfw.service
+    class Latest:
+        async def get(self) -> model:
+            return model(labels={"app": "shop", "team": "tea", "token": pydantic.SecretStr("1234")})
+
+    async with in_memory(Latest()) as client:
+        job = await client.stub(Latest).get()
+    assert job.labels == {"app": "shop", "team": "tea", "token": "**********"}
 
 
-async def test_extra_items_are_rejected_for_grpc():
-    with pytest.raises(rpcfw.InterfaceError, match="the extra_items of Labels would be lost"):
-        async with rpcfw.serve(Jobs(), listen="tcp://127.0.0.1:0", protocols=[Grpc()]):
-            pass
+async def test_only_a_call_with_extra_items_fails_over_grpc():
+    async with (
+        rpcfw.serve(Jobs(), listen="tcp://127.0.0.1:0", protocols=[Grpc()]) as server,
+        rpcfw.connect(f"grpc://127.0.0.1:{server.endpoint.port}") as client,
+    ):
+        jobs = client.stub(Jobs)
+        assert await jobs.labels_of(Job(labels={"app": "shop"})) == {"app": "shop"}
+        with pytest.raises(rpcfw.RpcError, match="protobuf cannot carry the key 'team' of Labels; use dict"):
+            await jobs.labels_of(Job(labels={"app": "shop", "team": "tea"}))
 
 
 async def test_extra_items_arrive_in_the_json_of_a_model():

@@ -93,7 +93,7 @@ def _hidden_fields(node: Record) -> set[str]:
     return hidden | fields_of_serializer_methods(node)
 
 
-def lost_extra_items(declared: Node, reach: Reach = Reach.EVERYWHERE) -> str:
+def lost_extra_items(declared: Node, reach: Reach) -> str:
     """Return the error message for a TypedDict with `extra_items` within some reach of a type, or an empty string."""
     for root in (declared, *wire_types(declared)):
         if root.holds(has_extra_items, reach):

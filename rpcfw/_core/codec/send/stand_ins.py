@@ -71,7 +71,7 @@ def given_fields(node: Record, value: object) -> dict[str, object]:
         return {field.attribute: item for field, item in zip(node.fields, value[len(head) :], strict=False)}
     if isinstance(value, Mapping):
         given = _entries(node, value)
-        if len(given) < len(value) and has_extra_items(node):  # a result cannot have this type
+        if len(given) < len(value) and has_extra_items(node):
             return dict(value)
         if shape.closed and node.class_kind == "struct" and in_request():
             _reject_unknown_keys(node, value)
