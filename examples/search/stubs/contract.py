@@ -3,6 +3,8 @@
 Made by `rpcfw gen examples.search.contract -o examples/search/stubs`.
 """
 
+from __future__ import annotations
+
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import TypeGuard
