@@ -32,10 +32,11 @@ NOT_PYTHON_NAMES = {
     "rpcfw.log",  # a TOML table
     "rpcfw.process_wait_s",  # an attribute of a span
     "rpcfw.registries",  # a group of entry points
-    "rpcfw.toml",  # a file
+    "rpcfw.reserved_thread_wait_s",  # an attribute of a span
     "rpcfw.rules.services",  # a TOML table
     "rpcfw.server",  # a TOML table
     "rpcfw.thread_wait_s",  # an attribute of a span
+    "rpcfw.toml",  # a file
 }
 
 
