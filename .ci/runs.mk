@@ -77,6 +77,8 @@ compare: env-base ## find regressions against RELEASE=COMMIT, with 266 loads and
 	@$(RUN) benchmarks.regressions --release '$(RELEASE)' $(ARGS)
 bench-everyday: env-bench ## server CPU time for lists of rows, a large request, startup and common features, against FastAPI and grpcio (QUICK=1; ARGS=--features or ARGS='--protocol json --kind orm --size 1000' selects rows)
 	@$(RUN) benchmarks.everyday $(if $(QUICK),--quick) $(ARGS)
+bench-ways: env-bench ## CPU time of sync code, errors, large values, new connections and startup, against a peer for each (ARGS=--help lists the rows)
+	@$(RUN) benchmarks.ways $(ARGS)
 bench-distance: env-test ## the native protocol, gRPC and grpcio with round trips of 1, 20 and 100 ms (Linux, as root; ARGS=--help lists the options)
 	@$(RUN) benchmarks.distance $(ARGS)
 bench-consensus: env-test env-bench ## replicated writes per second with rpcfw.raft and with PySyncObj

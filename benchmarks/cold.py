@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from benchmarks.subject import Sample, resident_bytes
+from benchmarks.subject import Sample, process_cpu_s, resident_bytes
 
 _IMPORTS = 5
 _CALLS = 1_000
@@ -25,13 +25,17 @@ def import_ms(module: str) -> float:
     """Median time of ``import module`` in a fresh interpreter, in milliseconds. Compiled files exist already."""
     command = [sys.executable, "-c", _IMPORT.format(module=module)]
     found = [
-        float(subprocess.run(command, check=True, capture_output=True, text=True, env=_environment()).stdout)
+        float(
+            subprocess.run(
+                command, check=True, capture_output=True, text=True, env=caching_environment()
+            ).stdout
+        )
         for _ in range(1 + _IMPORTS)
     ]
     return statistics.median(found[1:])  # the first one may have had to compile
 
 
-def _environment() -> dict[str, str]:
+def caching_environment() -> dict[str, str]:
     """The environment of this process, without variables that prevent writing compiled files."""
     return {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
@@ -43,7 +47,7 @@ def started(arguments: Sequence[str]) -> Iterator[tuple[str, int]]:
     Returns the URL and its process id.
     """
     server = subprocess.Popen(
-        [sys.executable, *arguments], stdout=subprocess.PIPE, text=True, env=_environment()
+        [sys.executable, *arguments], stdout=subprocess.PIPE, text=True, env=caching_environment()
     )
     try:
         assert server.stdout is not None
@@ -64,7 +68,7 @@ def cold_start(
     server: Sequence[str],
     caller: Callable[[str], contextlib.AbstractContextManager[Callable[[], object]]],
 ) -> Sample:
-    """Measure one library.
+    """Measure one library. The server's CPU time ends at its first reply.
 
     Args:
         module: the module to import.
@@ -76,6 +80,7 @@ def cold_start(
     with started(server) as (url, pid), caller(url) as call:
         call()
         first_ms = (time.perf_counter() - began) * 1e3
+        first_cpu_s = process_cpu_s(pid)
         for _ in range(_CALLS):
             call()
         resident = resident_bytes(pid)
@@ -84,4 +89,4 @@ def cold_start(
         "first_reply_ms": first_ms,
         "server_mib": resident / _MIB,
     }
-    return Sample(1, first_ms / 1e3, figures=figures)
+    return Sample(1, first_ms / 1e3, figures=figures, server_cpu_s=first_cpu_s)

@@ -11,7 +11,7 @@ import contextlib
 import dataclasses
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from benchmarks import machine, report
@@ -19,6 +19,7 @@ from benchmarks.catalog import Entry, Kind
 from benchmarks.processes import RunningSubject, SubjectFailed
 from benchmarks.results import RPCFW, Failure, Results, Round, Series, Side, SubjectInfo
 from benchmarks.subject import Sample, Task, Workload
+from benchmarks.tables import Table
 
 ROUNDS, SECONDS = 15, 0.3
 
@@ -33,7 +34,8 @@ class Comparison:
         ours: rpcfw's subject, as a name for `benchmarks.subject.load`.
         others: the subjects to compare with, by column heading. They can be rpcfw in another configuration.
         at_most: the target for rpcfw's CPU time divided by that of the fastest other subject.
-        side: the process whose CPU time is compared.
+        side: the process whose CPU time is compared, or both.
+        case: the call to make, if the subjects have several for the workload.
     """
 
     table: str
@@ -44,6 +46,7 @@ class Comparison:
     side: Side = "server"
     workload: Workload = Workload.GET_ORDER
     in_flight: int = 64
+    case: str = ""
 
     @property
     def subjects(self) -> dict[str, str]:
@@ -167,7 +170,7 @@ def _measure_table(
     """Measure all subjects in each round, in alternating order. Rows share the samples of a common subject."""
 
     def turn(row: Comparison, module: str) -> tuple[str, Task, Side]:
-        return module, Task(row.workload, row.in_flight, seconds), row.side
+        return module, Task(row.workload, row.in_flight, seconds, case=row.case), row.side
 
     found: dict[tuple[str, Task, Side], list[Round]]
     found = {turn(row, module): [] for row in rows for module in row.subjects.values()}
@@ -197,30 +200,40 @@ def _leave_out(results: Results, entry: Entry, error: SubjectFailed) -> None:
 
 def cpu_us(sample: Sample, side: Side) -> float:
     """Return one side's CPU time per call in microseconds. Raises SubjectFailed if it was not measured."""
-    cpu_s = sample.server_cpu_s if side == "server" else sample.client_cpu_s
-    if not (cpu_s and sample.count):
+    found = Round.of(sample).cpu_us(side)
+    if not (found and sample.count):
         raise SubjectFailed(f"no {side} CPU time was measured; use Linux, or increase --seconds")
-    return cpu_s / sample.count * 1e6
+    return found
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit status."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("names", nargs="*", default=list(COMPARISONS), help=", ".join(COMPARISONS))
+    return run(__doc__, COMPARISONS, lambda series: report.series_tables(series).values(), arguments)
+
+
+def run(
+    about: str | None,
+    comparisons: Mapping[str, Comparison],
+    tables: Callable[[Sequence[Series]], Iterable[Table]],
+    arguments: Sequence[str] | None,
+) -> int:
+    """Measure the comparisons that the arguments name, print their tables, and return the exit status."""
+    parser = argparse.ArgumentParser(description=(about or "").partition("\n")[0])
+    parser.add_argument("names", nargs="*", default=list(comparisons), help=", ".join(comparisons))
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     parser.add_argument("--seconds", type=float, default=SECONDS, help="the duration of each sample")
     chosen = parser.parse_args(arguments)
-    if unknown := [name for name in chosen.names if name not in COMPARISONS]:
-        parser.error(f"unknown comparison {unknown[0]!r}; choose from {', '.join(COMPARISONS)}")
+    if unknown := [name for name in chosen.names if name not in comparisons]:
+        parser.error(f"unknown comparison {unknown[0]!r}; choose from {', '.join(comparisons)}")
     if chosen.rounds < 1 or chosen.seconds <= 0:
         parser.error("--rounds and --seconds must be positive")
     results = Results("", machine.described(), {}, {})
     try:
-        measure(results, [COMPARISONS[name] for name in chosen.names], chosen.rounds, chosen.seconds)
+        measure(results, [comparisons[name] for name in chosen.names], chosen.rounds, chosen.seconds)
     except SubjectFailed as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
-    for table in report.series_tables(results.series).values():
+    for table in tables(results.series):
         print(table.text())
     print("  {cpu}, {cores} cores, {python}".format_map(results.machine))
     if results.failures:

@@ -23,7 +23,7 @@ SHORT_SCRIPTS = "a script that makes one call"
 """The table of whole processes."""
 PRODUCTION = "production"
 """The table of the production call."""
-Side = Literal["server", "client"]
+Side = Literal["server", "client", "both"]
 _MIB, _KIB = 1 << 20, 1 << 10
 
 
@@ -65,6 +65,16 @@ class Round:
             selected(latencies, MAX_LATENCIES),
         )
 
+    def cpu_us(self, side: Side) -> float:
+        """Return the CPU time of one side, or the sum of both."""
+        match side:
+            case "server":
+                return self.server_cpu_us
+            case "client":
+                return self.client_cpu_us
+            case "both":
+                return self.client_cpu_us + self.server_cpu_us
+
 
 @dataclasses.dataclass(slots=True)
 class Cell:
@@ -104,7 +114,7 @@ class Series:
         table: the table that shows it.
         title: the call.
         rounds: by the name of each subject, beginning with rpcfw's. A subject that failed has none.
-        side: the process whose CPU time is compared.
+        side: the process whose CPU time is compared, or both.
         at_most: the target for `ratios`, if there is one.
     """
 
@@ -116,8 +126,7 @@ class Series:
 
     def cpu_us(self, subject: str) -> list[float]:
         """Return a subject's CPU time per call in each round."""
-        found = self.rounds.get(subject, [])
-        return [each.server_cpu_us if self.side == "server" else each.client_cpu_us for each in found]
+        return [each.cpu_us(self.side) for each in self.rounds.get(subject, [])]
 
     def rates(self, subject: str) -> list[float]:
         """Return a subject's calls per second in each round."""

@@ -140,17 +140,17 @@ def _serving(arguments: Sequence[str]) -> Iterator[str]:
 def run(arguments: Sequence[str]) -> Round:
     """Run a script, and return its times. Raises SubjectFailed unless it prints the server's greeting."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-    cpu_before_s, began = _children_cpu_s(), time.perf_counter()
+    cpu_before_s, began = children_cpu_s(), time.perf_counter()
     done = subprocess.run(
         [sys.executable, *arguments], capture_output=True, text=True, env=environment, check=False
     )
     elapsed_s = time.perf_counter() - began
     if done.returncode or "Hello, Ada!" not in done.stdout:
         raise SubjectFailed(f"a script exited with status {done.returncode} and no greeting: {done.stderr}")
-    return Round.of(Sample(1, elapsed_s, client_cpu_s=_children_cpu_s() - cpu_before_s))
+    return Round.of(Sample(1, elapsed_s, client_cpu_s=children_cpu_s() - cpu_before_s))
 
 
-def _children_cpu_s() -> float:
+def children_cpu_s() -> float:
     """Return the CPU time of the child processes that have exited, which excludes the running servers."""
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime

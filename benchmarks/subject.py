@@ -182,7 +182,7 @@ def resident_bytes(pid: int | None = None) -> int:
 def server_cpu_s() -> float:
     """Return the CPU time of the server and the processes that it started; 0 if Linux does not report it.
 
-    The server leads a session. A process's clock includes its threads that have ended.
+    The server leads a session.
     """
     if SERVER_PID not in os.environ or sys.platform != "linux":
         return 0.0
@@ -190,8 +190,13 @@ def server_cpu_s() -> float:
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with contextlib.suppress(OSError):  # a process that has just ended
             if server in (pid, os.getsid(pid)):
-                total += time.clock_gettime(~pid << 3 | 2)  # the ID that clock_getcpuclockid(3) returns
+                total += process_cpu_s(pid)
     return total
+
+
+def process_cpu_s(pid: int) -> float:
+    """Return the CPU time of a process on Linux, including its threads that have ended."""
+    return time.clock_gettime(~pid << 3 | 2)  # the ID that clock_getcpuclockid(3) returns
 
 
 def say(said: dict[str, Any]) -> None:

@@ -13,7 +13,7 @@ from benchmarks.subject import Sample, Task
 
 
 class Blocking(Variant):
-    """One thread that calls the usual server through a blocking stub."""
+    """Calls the usual server through one blocking stub, with a thread for each call in flight."""
 
     name = "rpcfw, blocking stub"
     setting = "`rpcfw.blocking.connect` in place of the async client"
@@ -24,7 +24,7 @@ class Blocking(Variant):
         with rpcfw.blocking.connect(address, loop_factory=self.loop_factory) as client:
             call = functools.partial(client.stub(Orders).get_order, ORDER_NUMBER)
             assert call().id == ORDER_NUMBER
-            return keep_threads_busy([call], task.seconds)
+            return keep_threads_busy([call] * task.in_flight, task.seconds)
 
 
 SUBJECT = Blocking()

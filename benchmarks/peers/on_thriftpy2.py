@@ -51,6 +51,9 @@ class OrderBook:
     def upload(self, body: bytes) -> int:
         return len(body)
 
+    def fail(self, number: int) -> int:
+        raise THRIFT.Missing(number)
+
 
 class Listener(TServerSocket):
     """Makes the port known that the system has chosen."""

@@ -13,9 +13,14 @@ struct Order {
   4: required string note
 }
 
+exception Missing {
+  1: required i64 number
+}
+
 service Orders {
   Order get_order(1: i64 number)
   binary echo(1: binary body)
   binary download(1: i64 size)
   i64 upload(1: binary body)
+  i64 fail(1: i64 number) throws (1: Missing missing)
 }
