@@ -5,6 +5,7 @@ source.
 """
 
 import ast
+import functools
 import types
 import typing
 from collections.abc import Iterator, Mapping
@@ -22,14 +23,29 @@ class Alias(NamedTuple):
     value: Any
 
 
-def aliases_in(function: Any, parameter: str) -> list[Alias]:
-    """Return the public type aliases used in a parameter's annotation. Pass ``"return"`` for the return type."""
-    written = annotations_of(function).get(parameter)
-    written = getattr(written, "__forward_arg__", written)
-    module = getattr(function, "__module__", "")
-    names = globals_of(module)
-    found = _named(written, module, names) if isinstance(written, str) else _held(written, module, names)
-    return [Alias(origin, _resolved(value, function)) for origin, value in found]
+class AliasFinder:
+    """Finds the aliases in the annotations of one generated module. It reads the globals of each source module once."""
+
+    def __init__(self) -> None:
+        self._index_of = functools.cache(_index_of)
+
+    def aliases_in(self, function: Any, parameter: str) -> list[Alias]:
+        """Return the public type aliases in a parameter's annotation. Pass ``"return"`` for the return type."""
+        written = annotations_of(function).get(parameter)
+        written = getattr(written, "__forward_arg__", written)
+        module = getattr(function, "__module__", "")
+        names = globals_of(module)
+        found = (
+            _named(written, module, names) if isinstance(written, str) else self._held(written, module, names)
+        )
+        return [Alias(origin, _resolved(value, function)) for origin, value in found]
+
+    def _held(self, written: Any, module: str, names: Mapping[str, Any]) -> Iterator[Alias]:
+        """Yield the module-level type aliases that appear in an evaluated annotation, in the module's order."""
+        index = self._index_of(module)
+        found = {entry for part in _parts(written) for entry in index.get(id(part), ())}
+        for _, name in sorted(found):
+            yield Alias(assigned_at(module, name), names[name])
 
 
 def _named(source: str, module: str, names: Mapping[str, Any]) -> Iterator[Alias]:
@@ -50,12 +66,13 @@ def _named(source: str, module: str, names: Mapping[str, Any]) -> Iterator[Alias
                 yield Alias(assigned_at(holder.__name__, node.attr), value)
 
 
-def _held(written: Any, module: str, names: Mapping[str, Any]) -> Iterator[Alias]:
-    """Yield the module-level type aliases that appear in an evaluated annotation."""
-    parts = list(_parts(written))
-    for name, value in names.items():
-        if _is_alias(name, value) and any(value is part for part in parts):
-            yield Alias(assigned_at(module, name), value)
+def _index_of(module: str) -> dict[int, list[tuple[int, str]]]:
+    """Return the position and name of each type alias in a module, by the `id` of its value."""
+    index: dict[int, list[tuple[int, str]]] = {}
+    for position, (name, value) in enumerate(globals_of(module).items()):
+        if _is_alias(name, value):
+            index.setdefault(id(value), []).append((position, name))
+    return index
 
 
 def _parts(written: Any) -> Iterator[Any]:

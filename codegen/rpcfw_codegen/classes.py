@@ -15,7 +15,7 @@ from rpcfw._core.interface import REQUIRED, blocking_of
 from rpcfw._core.interface.spec import MethodSpec, Parameter
 from rpcfw._core.references import Remote
 from rpcfw._core.tree import node_of
-from rpcfw_codegen.aliases import aliases_in
+from rpcfw_codegen.aliases import AliasFinder
 from rpcfw_codegen.annotations import annotation
 from rpcfw_codegen.defaults import is_of, literal
 from rpcfw_codegen.discover import Interface
@@ -94,6 +94,7 @@ class ServiceClasses:
     names: Names
     constants: Constants
     layout: SourceLayout
+    alias_finder: AliasFinder
     is_referenced: bool
     """Whether a service in the same module passes this interface as a `Ref`."""
 
@@ -249,7 +250,7 @@ class ServiceClasses:
         )
 
     def _type(self, method: MethodSpec, parameter: str, hint: Any, *, blocking: bool) -> Node:
-        aliases = aliases_in(self.interface.function(method), parameter)
+        aliases = self.alias_finder.aliases_in(self.interface.function(method), parameter)
         return annotation(hint, self.names, self._homes(method), aliases, blocking=blocking)
 
     def _homes(self, method: MethodSpec) -> tuple[str, ...]:

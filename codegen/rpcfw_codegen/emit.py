@@ -10,6 +10,7 @@ from rpcfw._core.interface.declare import RESERVED
 from rpcfw._core.interface.spec import MethodSpec
 from rpcfw._core.tree import Reference, node_of
 from rpcfw.errors import InterfaceError
+from rpcfw_codegen.aliases import AliasFinder
 from rpcfw_codegen.classes import Constants, ServiceClasses
 from rpcfw_codegen.discover import Interface
 from rpcfw_codegen.docstrings import docstring
@@ -95,9 +96,10 @@ def _body(
     # Classes come first, because they determine which default values need a constant.
     classes: list[str] = []
     referenced = {cls for interface in interfaces for cls in _referenced_by(interface)}
+    alias_finder = AliasFinder()
     for interface in interfaces:
         is_referenced = interface.spec.interface in referenced
-        classes += ServiceClasses(interface, names, constants, layout, is_referenced).lines()
+        classes += ServiceClasses(interface, names, constants, layout, alias_finder, is_referenced).lines()
     guards = [text for predicate in predicates for text in predicate_lines(predicate, names, layout)]
     return [*_specs(interfaces, names, constants, layout), *classes, *guards]
 

@@ -1,4 +1,4 @@
-"""The work of `rpcfw gen --from-proto` grows in proportion to its input, and a server parses a lock file once."""
+"""The work of `rpcfw gen` grows in proportion to its input, and a server parses a lock file once."""
 
 import ast
 import difflib
@@ -206,3 +206,35 @@ def test_using_a_lock_does_not_change_another_of_the_same_file(lock_file, update
     before = Lock(lock_file).table.get(key, {}).copy() or None
     Lock(lock_file, update=update).numbers(key, entries)
     assert Lock(lock_file).table.get(key) == before
+
+
+ALIASED_SERVICE = """
+Ids{0} = list[int]
+
+@rpcfw.service
+class Orders{0}(Protocol):
+    async def find(self, ids: Ids{0} | None) -> Ids{0}: ...
+"""
+EVALUATED = "from typing import Protocol\nimport rpcfw\n"
+
+
+def test_generating_stubs_is_linear(project):
+    def calls(count):
+        project.module(f"many{count}.py", "".join(map(ALIASED_SERVICE.format, range(count))), head=EVALUATED)
+        return calls_of(project.generate, f"many{count}", "stubs")
+
+    calls(1)
+    assert calls(100) < 4.5 * calls(25)
+
+
+def test_the_first_of_equal_aliases_names_both(project):
+    source = """
+        Keys = list[int]
+        Ids = Numbers = list[int]
+
+        @rpcfw.service
+        class Orders(Protocol):
+            async def find(self, pairs: tuple[Numbers, Keys]) -> Numbers: ...
+    """
+    project.module("equal.py", source, head=EVALUATED)
+    assert "find(self, pairs: tuple[Keys, Keys]) -> Ids:" in project.generate("equal", "stubs")["equal.py"]
