@@ -97,6 +97,7 @@ class ServiceClasses:
     alias_finder: AliasFinder
     is_referenced: bool
     """Whether a service in the same module passes this interface as a `Ref`."""
+    _types: dict[tuple[str, str, bool], Node] = dataclasses.field(default_factory=dict, init=False)
 
     def lines(self) -> Iterator[str]:
         wire = self.interface.spec.name
@@ -250,8 +251,12 @@ class ServiceClasses:
         )
 
     def _type(self, method: MethodSpec, parameter: str, hint: Any, *, blocking: bool) -> Node:
-        aliases = self.alias_finder.aliases_in(self.interface.function(method), parameter)
-        return annotation(hint, self.names, self._homes(method), aliases, blocking=blocking)
+        """Return the annotation of a parameter or of "return". The three classes share it."""
+        key = (method.attribute, parameter, blocking)
+        if key not in self._types:
+            aliases = self.alias_finder.aliases_in(self.interface.function(method), parameter)
+            self._types[key] = annotation(hint, self.names, self._homes(method), aliases, blocking=blocking)
+        return self._types[key]
 
     def _homes(self, method: MethodSpec) -> tuple[str, ...]:
         """Return the modules whose globals a method's annotations may use."""
