@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -13,6 +15,7 @@ from rpcfw._cli.serve.app_loader import load
 from rpcfw._core.text.module_files import locate
 from rpcfw.testing._scenario import find
 from tests.cli.conftest import Rpcfw
+from tests.support.work import Work
 
 Tree = Callable[[dict[str, str]], None]
 
@@ -143,3 +146,32 @@ def test_services_and_scenarios_of_a_namespace_package_are_found(tree: Tree, tar
     (service,) = load(target)
     assert library.spec_of(service).name == "corp.Orders"
     assert inspect.iscoroutinefunction(find(f"{target.replace('api', 'faults')}:play"))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "class A:\n async def f():\n  with a:\n   {}",
+        "if a: pass\nelif b: pass\nelse: {}",
+        "try: pass\nexcept* A: {}",
+        "try: pass\nfinally: {}",
+        "match a:\n case 1: {}",
+    ],
+)
+def test_a_nested_import_counts(tree: Tree, folder: Path, source: str) -> None:
+    tree({"corp/api.py": "", "corp/other.py": source.format("import corp.api")})
+    assert locate(folder / "corp/api.py").name == "corp.api"
+
+
+def test_other_files_are_not_parsed_if_a_file_imports_its_sibling(tree: Tree, folder: Path) -> None:
+    tree({f"m{number}.py": "import m0" for number in range(9)})
+    with mock.patch.object(ast, "parse", wraps=ast.parse) as parse:
+        assert locate(folder / "m5.py").name == "m5"
+    assert parse.call_count == 1
+
+
+def test_expressions_are_not_searched_for_imports(tree: Tree, folder: Path) -> None:
+    tree({"api.py": f"NUMBERS = {[*range(5000)]}"})
+    with Work() as work:
+        locate(folder / "api.py")
+    assert work.calls < 5000

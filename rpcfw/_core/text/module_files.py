@@ -14,6 +14,8 @@ from pathlib import Path, PurePath
 from typing import NamedTuple
 
 LOCK_SUFFIX = "_proto_lock.py"
+_BLOCKS = ("body", "orelse", "finalbody", "handlers", "cases")
+"""The fields of a syntax tree that contain statements. `ast.walk` would also visit every expression."""
 
 
 class ModuleFile(NamedTuple):
@@ -89,10 +91,16 @@ def _root_around(folder: Path, path: Path) -> Path:
     If the folder is a namespace package, this is the parent of the outermost package. Otherwise it is the folder
     itself.
     """
-    names, has_relative_imports = _imports_beside(path)
-    # If the files import their siblings by bare names, the folder holds scripts.
-    if any((folder / name).is_dir() or (folder / f"{name}.py").is_file() for name in names):
-        return folder
+    names: set[str] = set()
+    has_relative_imports = False
+    for name in _imports_beside(path):
+        if not name:
+            has_relative_imports = True
+        elif name not in names:
+            # If the files import their siblings by bare names, the folder holds scripts.
+            if (folder / name).is_dir() or (folder / f"{name}.py").is_file():
+                return folder
+            names.add(name)
     candidates = list(_importable_from(folder))
     # If they import an enclosing directory by name, that directory is a namespace package.
     for inner, root in itertools.pairwise(candidates):
@@ -128,25 +136,26 @@ def _importable_from(folder: Path) -> Iterator[Path]:
         yield folder
 
 
-def _imports_beside(path: Path) -> tuple[set[str], bool]:
-    """Scan the import statements of the Python files in a directory, or next to a file."""
-    # Returns a tuple of the top-level module names that are imported and a flag that is True if any import is relative.
+def _imports_beside(path: Path) -> Iterator[str]:
+    """Yield the top-level module of each import in the Python files in a directory, or next to a file.
+
+    The name is empty for a relative import. The file itself comes first, because it often decides the search.
+    """
     files = [*path.glob("*.py"), *path.glob("*/*.py")] if path.is_dir() else path.parent.glob("*.py")
-    names: set[str] = set()
-    is_relative = False
-    for file in files:
+    for file in sorted(files, key=lambda each: each != path):
         try:
-            tree = ast.parse(file.read_bytes())
+            nodes: list[ast.AST] = [ast.parse(file.read_bytes())]
         except OSError, SyntaxError, ValueError:
             continue
-        for node in ast.walk(tree):
+        for node in nodes:  # nested statements are appended
             if isinstance(node, ast.Import):
-                names |= {alias.name.partition(".")[0] for alias in node.names}
+                yield from (alias.name.partition(".")[0] for alias in node.names)
             elif isinstance(node, ast.ImportFrom) and node.level:
-                is_relative = True
+                yield ""
             elif isinstance(node, ast.ImportFrom) and node.module:
-                names.add(node.module.partition(".")[0])
-    return names, is_relative
+                yield node.module.partition(".")[0]
+            for block in _BLOCKS:
+                nodes += getattr(node, block, ())
 
 
 def _is_found_elsewhere(name: str) -> bool:
