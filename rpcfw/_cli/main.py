@@ -13,6 +13,7 @@ from typing import Annotated, Any
 import typer
 
 import rpcfw
+from rpcfw._cli.collector import postpone_collections, resume_collections
 from rpcfw._cli.help_page import EXIT_CODES, EXIT_CODES_SHORT, Command, Group
 from rpcfw._core.speedups import FORM
 
@@ -126,11 +127,11 @@ def main() -> None:
     _check_typer()
     if isinstance(sys.stdout, io.TextIOWrapper):  # escape characters that the locale lacks instead of failing
         sys.stdout.reconfigure(errors="backslashreplace")
-    thresholds = gc.get_threshold()
-    if sys.argv[1:2] == ["call"]:  # a call spends its time on imports, which leave almost no garbage
-        gc.set_threshold(200_000)
+    if sys.argv[1:2] in (["call"], ["gen"], ["run"]):  # `run` resumes them before it imports the application
+        postpone_collections()
+    if sys.argv[1:2] == ["call"]:
         atexit.register(gc.freeze)  # skips the collections at exit
     try:
         app(prog_name="rpcfw")
     finally:
-        gc.set_threshold(*thresholds)
+        resume_collections()

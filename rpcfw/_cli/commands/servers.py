@@ -1,6 +1,7 @@
 """Defines the arguments, options and help text of `rpcfw run` and `rpcfw registry`."""
 
 import dataclasses
+import gc
 import inspect
 from collections.abc import Callable
 from pathlib import Path
@@ -8,6 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
+from rpcfw._cli.collector import resume_collections
 from rpcfw._cli.options import DebugOption, require_host
 from rpcfw._cli.output import CommandError, Exit, reporting
 from rpcfw._cli.serve.standard_streams import tolerating_lost_output
@@ -140,6 +142,8 @@ def run(  # noqa: PLR0913  # one parameter per option
         from rpcfw._cli.serve.run import run as run_here
         from rpcfw._core.runtime.debug_mode import is_debugging
 
+        gc.freeze()  # later collections skip the modules that have been imported so far
+        resume_collections()
         replication = None
         if data is not None:
             replication = ReplicationOptions(data, peers, join, peer_secret_file, no_peer_secret)
