@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 from rpcfw._server.processes.pool import ProcessPool
+from rpcfw._server.thread_pool import WorkQueue
 from rpcfw.transport import MemoryTransport
 from tests.support.virtual_time import START_S
 
@@ -31,6 +32,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
     def __init__(self, seed):
         self.now, self.gates, self._rng = START_S, [], random.Random(seed)
         self._jobs, self._paused_workers, self._idle = collections.Counter(), 0, None
+        self._sizes = collections.Counter()  # the maximum number of workers of each key of `_jobs`
         super().__init__(_Selector(self._select))
 
     def time(self):
@@ -81,8 +83,23 @@ class SteppedLoop(asyncio.SelectorEventLoop):
             mock.patch.object(ThreadPoolExecutor, "submit", self._counting(ThreadPoolExecutor.submit)),
             mock.patch.object(concurrent.futures.thread, "_WorkItem", _MarkedItem),
             mock.patch.object(ProcessPool, "submit", self._counting(ProcessPool.submit)),
+            mock.patch.object(WorkQueue, "put", self._counting_queued(WorkQueue.put)),
         ):
             yield
+
+    def _counting_queued(self, put):
+        def put_and_count(queue, work):
+            unfinished = [work]
+            self._jobs[queue] += 1
+
+            def run():
+                unfinished.pop()()  # frees the outcome before the job counts as finished
+                if not self.is_closed():
+                    self.call_soon_threadsafe(self._jobs.subtract, [queue])
+
+            put(queue, run)
+
+        return put_and_count
 
     def _counting(self, submit):
         def submit_and_count(executor, *args, **kwargs):
@@ -91,6 +108,10 @@ class SteppedLoop(asyncio.SelectorEventLoop):
             if isinstance(executor, ThreadPoolExecutor):
                 work.marker = marker
             job = submit(executor, work)
+            if isinstance(queue := getattr(args[0], "__self__", None), WorkQueue):  # a new thread, not a job
+                self._sizes[queue] = executor._max_workers
+                return job
+            self._sizes[executor] = executor._max_workers
             add_callback = job.add_done_callback
             self._jobs[executor] += 1
             unfinished = 0
@@ -107,11 +128,8 @@ class SteppedLoop(asyncio.SelectorEventLoop):
                     lambda job: (callback(job), self.is_closed() or self.call_soon_threadsafe(finish))
                 )
 
-            # The thread keeps the outcome until it drops the marker. A runner of `ThreadPool` has no outcome.
-            if (
-                isinstance(executor, ThreadPoolExecutor)
-                and getattr(args[0], "__self__", None) is not executor
-            ):
+            # The thread keeps the outcome until it drops the marker.
+            if isinstance(executor, ThreadPoolExecutor):
                 unfinished += 1
                 weakref.finalize(marker, lambda: self.is_closed() or self.call_soon_threadsafe(finish))
             job.add_done_callback = add_counted_callback
@@ -126,7 +144,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
         ready = select(0)
         if ready or timeout == 0:
             return ready
-        working = sum(min(jobs, executor._max_workers) for executor, jobs in self._jobs.items())
+        working = sum(min(jobs, self._sizes[executor]) for executor, jobs in self._jobs.items())
         if self._idle is not None and working <= self._paused_workers:
             idle, self._idle = self._idle, None
             idle.set_result(None)

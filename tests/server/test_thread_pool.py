@@ -4,9 +4,11 @@ import asyncio
 import contextlib
 import functools
 import gc
+import subprocess
 import sys
 import threading
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -91,6 +93,68 @@ async def test_queued_jobs_run_in_order_without_a_submission_each(monkeypatch):
         await asyncio.gather(*tasks)
     assert order == [*range(50)]
     assert len(runners) <= 2
+
+
+async def test_lone_jobs_need_no_submission_each(monkeypatch):
+    submitted, submit = [], ThreadPoolExecutor.submit
+    monkeypatch.setattr(ThreadPoolExecutor, "submit", lambda *given: submitted.append(submit(*given)))
+    with pool_of(2) as (pool, _):
+        for number in range(50):
+            assert await start(pool, int, number) == number
+    assert len(submitted) <= 2
+
+
+async def test_other_work_gets_a_thread_of_its_own_beside_a_blocked_job():
+    with pool_of(2) as (pool, release):
+        blocked = await occupy(pool, release)
+        async with asyncio.timeout(HANG_S):
+            assert await asyncio.get_running_loop().run_in_executor(pool, int, 1) == 1
+        release.set()
+        await blocked
+
+
+async def test_shutdown_cancels_other_work_that_has_not_begun():
+    with pool_of(1) as (pool, release):
+        blocked, other = await occupy(pool, release), pool.submit(int)
+        pool.shutdown(wait=False, cancel_futures=True)
+        assert other.cancelled()
+        release.set()
+        await blocked
+
+
+async def test_the_threads_of_a_collected_pool_end():
+    pool, barrier = ThreadPool(2, "test", asyncio.get_running_loop()), threading.Barrier(2, timeout=HANG_S)
+    threads = await asyncio.gather(
+        *[start(pool, lambda: (barrier.wait(), threading.current_thread())[1]) for _ in range(2)]
+    )
+    del pool
+    for thread in threads:
+        await asyncio.to_thread(thread.join, HANG_S)
+        assert not thread.is_alive()
+
+
+UNCLOSED_POOLS = """
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+def use_pool():
+    pools.append(ThreadPool(1, "test", None))
+    try:
+        print(pools[-1].submit(str, "ran").result())
+    except RuntimeError:
+        print("refused")
+
+threading._register_atexit(use_pool)  # runs after rpcfw's exit hook, and before Python joins the threads
+from rpcfw._server.thread_pool import ThreadPool
+pools = []
+use_pool()
+"""
+
+
+def test_a_program_exits_without_shutting_down_its_pools():
+    command = [sys.executable, "-c", UNCLOSED_POOLS]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=True)
+    assert (ended.stdout, ended.stderr) == ("ran\nrefused\n", "")
 
 
 async def test_other_work_is_not_starved_by_queued_jobs():

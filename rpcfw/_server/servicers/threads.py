@@ -7,21 +7,18 @@ streams cannot stall other services.
 
 import asyncio
 import contextlib
-import queue
-import threading
-from collections.abc import AsyncIterator, Callable
-from concurrent.futures import Executor, Future
+from collections.abc import AsyncIterator
+from concurrent.futures import Executor
 
 from rpcfw._core.call import serving
 from rpcfw._core.observers.waits import waiting
 from rpcfw._core.text.logs import get_logger
-from rpcfw._server.thread_pool import Job, ThreadPool
+from rpcfw._server.thread_pool import Job, ThreadPool, WorkQueue
 
 logger = get_logger("rpcfw")
 
 
 _LONG_WAIT_S = 5.0
-_lent_threads: set[_LentThread] = set()
 
 
 class ServicerPool(ThreadPool):
@@ -74,47 +71,14 @@ class ServicerPool(ThreadPool):
         )
 
 
-class _LentThread(Executor):
-    """An executor whose work runs in the thread that calls `serve`."""
+class _LentThread(WorkQueue):
+    """An executor whose work runs in one thread of the pool, which sets `is_ready` when it begins."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__()
         self.is_ready = asyncio.Event()
         self._loop = loop
-        self._work = queue.SimpleQueue[Callable[[], None] | None]()
-        _lent_threads.add(self)
 
     def serve(self) -> None:
-        """Run the submitted work until `shutdown` is called."""
         self._loop.call_soon_threadsafe(self.is_ready.set)
-        while (work := self._work.get()) is not None:
-            work()
-
-    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        future = Future[T]()
-
-        def work() -> None:
-            if future.set_running_or_notify_cancel():
-                try:
-                    future.set_result(fn(*args, **kwargs))
-                except BaseException as error:
-                    future.set_exception(error)
-
-        self._work.put(work)
-        return future
-
-    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Let `serve` return after the submitted work. This never waits."""
-        self._work.put(None)
-        _lent_threads.discard(self)
-
-
-def _release_threads() -> None:
-    """Let a program exit without closing its server. Python would otherwise wait for the threads of open streams."""
-    for thread in list(_lent_threads):
-        thread.shutdown()
-
-
-# Exit hooks run in reverse order of registration. `ServerThread` registers its hook later, so a `BlockingServer`
-# closes before this hook releases the threads of its streams.
-with contextlib.suppress(RuntimeError):  # the interpreter is already exiting
-    threading._register_atexit(_release_threads)  # type: ignore[attr-defined]  # as concurrent.futures does
+        super().serve()
