@@ -19,7 +19,7 @@ import pytest
 
 import rpcfw
 import rpcfw.blocking
-from rpcfw._client.thread_calls import ThreadCall
+from rpcfw._core.runtime.thread_calls import ThreadCall
 from tests.resources import track
 
 ROOT = Path(__file__).parents[1]

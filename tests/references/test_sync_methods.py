@@ -1,6 +1,8 @@
 """Sync methods that return references or call proxies from their threads."""
 
 import asyncio
+import contextlib
+import signal
 import threading
 
 import pytest
@@ -66,3 +68,40 @@ async def test_a_lost_proxy_raises_in_a_thread():
         assert await asyncio.to_thread(file.read) == "a"
     with pytest.raises(rpcfw.ReferenceLost):
         await asyncio.to_thread(file.read)
+
+
+@pytest.mark.both_loops
+async def test_the_task_factory_creates_the_task_of_a_call_from_a_thread():
+    created = []
+
+    def create_task(loop, coroutine, **options):
+        created.append(repr(coroutine))
+        return asyncio.Task(coroutine, loop=loop, **options)
+
+    async with connected() as (_, stub, _):
+        file = await stub.open()
+        asyncio.get_running_loop().set_task_factory(create_task)
+        assert await asyncio.to_thread(file.read) == "a"
+    assert any("_blocking_in_threads" in name for name in created)
+
+
+def test_ctrl_c_during_a_call_from_a_thread_stops_the_loop():
+    def interrupting(handler):
+        async def handle(call):
+            if call.method.attribute == "read":
+                signal.default_int_handler(signal.SIGINT, None)
+            return await handler(call)
+
+        return handle
+
+    async def main():
+        async with connected(client={"middleware": [interrupting]}) as (_, stub, _):
+            file = await stub.open()
+            await asyncio.to_thread(read, file)
+
+    def read(file):
+        with contextlib.suppress(KeyboardInterrupt):
+            file.read()
+
+    with pytest.raises(KeyboardInterrupt):
+        asyncio.run(main())

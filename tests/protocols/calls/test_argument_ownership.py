@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 import rpcfw
 import rpcfw.blocking
 from rpcfw import Call, Code, RpcError
-from rpcfw._client.thread_calls import ThreadCall
 from rpcfw._client.thread_streams import Feed, Pipe
+from rpcfw._core.runtime.thread_calls import ThreadCall
 from rpcfw._protocols.native.wire.frames import RESET
 from rpcfw.auth import BearerToken
 from rpcfw.grpc import Grpc

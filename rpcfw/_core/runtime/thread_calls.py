@@ -11,6 +11,7 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from rpcfw._core.runtime.exits import end_process, ends_process
 from rpcfw._core.runtime.tasks import task_starter
 
 
@@ -94,11 +95,29 @@ class ThreadCall[T]:
             raise
         except BaseException as error:
             self._error = error
+            if ends_process(error):  # the loop runs in the main thread, and a signal has interrupted it
+                end_process(self._loop, error)
         finally:
             self._task = None
             self._has_ended = True
             self._running.release()
             del self  # break the cycle: this object -> error -> traceback -> this frame
+
+
+def schedule_in_loop[T](
+    coroutine: Coroutine[Any, Any, T],
+    loop: asyncio.AbstractEventLoop,
+    on_end: Callable[[object], None] | None = None,
+    *,
+    is_eager: bool,
+) -> concurrent.futures.Future[T] | ThreadCall[T]:
+    """Schedule a coroutine for which only the calling thread will wait. See `ThreadCall` for the arguments."""
+    if loop.get_task_factory() is None:
+        return ThreadCall(coroutine, loop, on_end, is_eager=is_eager)
+    future = start_in_loop(coroutine, loop)  # the factory must create the task
+    if on_end is not None:
+        future.add_done_callback(on_end)
+    return future
 
 
 def start_in_loop[T](
