@@ -1,15 +1,14 @@
 """Lets a sync method read its client stream from a thread, and wakes that thread when the call ends."""
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterable, Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, Self
 
 from rpcfw._core.call import Call
-from rpcfw._core.items import aclosing
+from rpcfw._core.items import END, Items, aclosing
 from rpcfw.errors import Code, RpcError
-
-_END = object()
 
 
 class LoopBridge:
@@ -57,6 +56,11 @@ class LoopBridge:
         finally:
             self._waiting.discard(future)
 
+    def check_open(self) -> None:
+        """Raise an error if the call has ended."""
+        if self._is_closed:
+            raise self._new_error("the call has ended")
+
     def close(self) -> None:
         """Wake the waiting threads, and fail all later waits."""
         self._is_closed = True
@@ -72,6 +76,9 @@ class _Upload:
 
     def __init__(self, items: AsyncIterable[Any], bridge: LoopBridge) -> None:
         self._items, self._bridge = aiter(items), bridge
+        self._ready: deque[Any] = (
+            deque()
+        )  # the rest of a received batch, which a thread reads without the event loop
         self._is_simulated = getattr(asyncio.get_running_loop(), "is_simulated", False)
 
     def __iter__(self) -> Self:
@@ -80,22 +87,38 @@ class _Upload:
     def __next__(self) -> Any:
         if self._is_simulated:  # the wait would deadlock
             raise RuntimeError("a simulation has no threads, so use `async def` to read a stream in it")
-        item = self._bridge.wait(self._read())
-        if item is _END:
+        self._bridge.check_open()
+        if (item := self._take_ready()) is END:
+            item = self._bridge.wait(self._read())
+        if item is END:
             raise StopIteration
         return item
 
+    def _take_ready(self) -> Any:
+        """Return an item of the received batch, or `END` if there is none."""
+        try:
+            return self._ready.popleft()
+        except IndexError:  # a check before `popleft` would not work if several threads read the stream
+            return END
+
     async def _read(self) -> Any:
-        return await anext(self._items, _END)
+        if (item := self._take_ready()) is END:
+            item = await anext(self._items, END)
+        if isinstance(self._items, Items):
+            self._ready += self._items.take_buffered()
+        return item
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Any:
         if self._bridge.is_on_loop:
-            return await anext(self._items)
-        item = await self._bridge.wait_on_other_loop(self._read())
-        if item is _END:
+            item = await self._read()
+        else:
+            self._bridge.check_open()
+            if (item := self._take_ready()) is END:
+                item = await self._bridge.wait_on_other_loop(self._read())
+        if item is END:
             raise StopAsyncIteration
         return item
 
@@ -103,7 +126,7 @@ class _Upload:
         """Close the stream. Another event loop leaves that to the end of the call."""
         if self._bridge.is_on_loop:
             async with aclosing(self._items):
-                pass
+                self._ready.clear()
 
 
 def thread_arguments(call: Call) -> tuple[list[Any], Callable[[], None] | None]:
