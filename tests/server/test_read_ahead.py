@@ -300,3 +300,42 @@ async def test_the_rest_of_a_batch_can_be_read_from_the_loop_but_not_after_the_c
         await asyncio.to_thread(next, upload)
     await upload.aclose()
     assert [item async for item in upload] == []
+
+
+@rpcfw.service
+class Numbers:
+    def __init__(self, source):
+        self.source = source
+
+    @rpcfw.in_thread
+    def count(self) -> Iterator[int]:
+        yield from self.source
+
+    @rpcfw.in_thread
+    def commit(self, _: None = rpcfw.Depends(lambda: (yield))) -> Iterator[Row]:
+        yield from self.source
+
+
+def holding(handler):
+    async def handle(call):
+        result = await handler(call)
+        await asyncio.sleep(0)
+        return result
+
+    return handle
+
+
+@pytest.mark.parametrize("middleware", [[], [holding]])
+async def test_numbers_run_ahead_too(middleware, handovers):
+    async with in_memory(Numbers(range(COUNT)), middleware=middleware) as client:
+        assert [number async for number in client.stub(Numbers).count()] == [*range(COUNT)]
+    assert len(handovers) < COUNT / 4
+
+
+async def test_a_generator_does_not_continue_after_an_item_that_fails_the_check_before_a_commit():
+    source = iter([Row(0), Row(1), Row("two"), Row(3)])
+    async with in_memory(Numbers(source)) as client:
+        with pytest.raises(RpcError):
+            async for _ in client.stub(Numbers).commit():
+                pass
+    assert [*source] == [Row(3)]
