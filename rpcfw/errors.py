@@ -7,6 +7,7 @@ are serialized by the connection, not in this module.
 import copyreg
 import dataclasses
 import enum
+import functools
 import re
 from typing import Any, Protocol, dataclass_transform
 
@@ -257,5 +258,11 @@ class ServiceError(CopiedError):
         return None
 
     def __str__(self) -> str:
-        fields = dataclasses.fields(self)  # type: ignore[arg-type]  # __init_subclass__ has made it a dataclass
-        return ", ".join(f"{field.name}={getattr(self, field.name)!r}" for field in fields)
+        cls: type = type(self)
+        return ", ".join([f"{name}={getattr(self, name)!r}" for name in _field_names(cls)])
+
+
+@functools.lru_cache(maxsize=1024)
+def _field_names(error: type) -> tuple[str, ...]:
+    """Return the fields of a `ServiceError` class. They are cached, because every error reply contains the text."""
+    return tuple(field.name for field in dataclasses.fields(error))
