@@ -445,7 +445,7 @@ class Caller:
     _encoded: Any
     """The body of a call that `begin` encoded but did not send."""
     _small_bytes: int
-    """The size of the largest request that `begin` sends."""
+    """The largest request that `begin` copies. The C extension also sends single frames under 64 KiB."""
     _quiet_s: float
     """If the peer has been silent for this long, the C extension checks that the connection is still open."""
 

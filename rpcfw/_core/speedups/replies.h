@@ -79,7 +79,12 @@ static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize
         PyErr_Clear(); /* the slow path encodes it again and reports the error */
         goto slow_path;
     }
-    if (!PyBytes_CheckExact(body) || PyBytes_GET_SIZE(body) + (head == NULL ? 0 : PyBytes_GET_SIZE(head)) > self->small_bytes) {
+    int fits = PyBytes_CheckExact(body);
+    if (fits) {
+        Py_ssize_t size = PyBytes_GET_SIZE(body) + (head == NULL ? 0 : PyBytes_GET_SIZE(head));
+        if (size > self->small_bytes && (fits = batcher_fits(writer, size)) < 0) goto error;
+    }
+    if (!fits) {
         Py_XSETREF(self->encoded, Py_NewRef(body));
         goto slow_path;
     }

@@ -105,6 +105,24 @@ static int batcher_queued(WriteBatcher *self) {
     return self->scheduled ? 0 : batcher_schedule_turn(self);
 }
 
+/* Return whether `FrameWriter.send` would queue a body as one frame that the peer accepts, and that is too small for
+   compression and the memory budget. Returns -1 on error. */
+static int batcher_fits(WriteBatcher *self, Py_ssize_t size) {
+    if (size >= HELD_BYTES) return 0;
+    PyObject *limits = PyObject_GetAttr((PyObject *)self, str_limits);
+    if (limits == NULL) return -1;
+    PyObject *names[] = {str_max_frame_bytes, str_max_message_bytes};
+    int fits = 1;
+    for (int i = 0; i < 2 && fits == 1; i++) {
+        PyObject *limit = PyObject_GetAttr(limits, names[i]);
+        double limit_bytes = limit == NULL ? -1 : PyLong_AsDouble(limit); /* it may exceed a Py_ssize_t of 32 bits */
+        fits = limit_bytes < 0 && PyErr_Occurred() ? -1 : (double)size <= limit_bytes;
+        Py_XDECREF(limit);
+    }
+    Py_DECREF(limits);
+    return fits;
+}
+
 static int batcher_send(WriteBatcher *self, unsigned kind, unsigned flags, unsigned method, uint32_t stream, uint32_t extra,
                        PyObject *head, PyObject *body) {
     Py_ssize_t before = head == NULL ? 0 : PyBytes_GET_SIZE(head), size = PyBytes_GET_SIZE(body);
@@ -119,6 +137,7 @@ static int batcher_send(WriteBatcher *self, unsigned kind, unsigned flags, unsig
     write32(at + 8, stream);
     write32(at + 12, extra);
     if (before) memcpy(at + HEADER_BYTES, PyBytes_AS_STRING(head), (size_t)before);
+    if (size >= COPIED_BYTES) self->vectored = 1;
     int status = PyList_Append(self->queue, header);
     Py_DECREF(header);
     return status < 0 || PyList_Append(self->queue, body) < 0 ? -1 : batcher_queued(self);

@@ -355,7 +355,7 @@ class FrameWriter(WriteBatcher):
 
     def _queue_large(self, header: _Header, body: Encoded) -> None:
         parts: list[Buffer] = body if isinstance(body, list) else [body]
-        total = sum(len(part) for part in parts)
+        total = sum(map(len, parts))
         kind, flags, _, _, _ = header
         is_borrowed = kind == REQUEST and memoryview in map(type, parts)
         # Errors are never compressed, as docs/guide/compression.md promises.

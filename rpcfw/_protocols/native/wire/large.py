@@ -13,6 +13,7 @@ from typing import NamedTuple
 import msgpack
 
 from rpcfw._core.budget import LARGE_BYTES, keep_freed_memory
+from rpcfw._core.speedups.choice import compiled
 
 _BINARY = 0xC6
 """The msgpack type "bin 32", which is followed by a 4-byte length."""
@@ -63,10 +64,10 @@ class LargeBody:
         needs_joining = not of_arguments and start > _BINARY_HEAD_BYTES
         if start and (preallocate or not needs_joining):
             self.head = bytes(first[:start])
-            # BytesIO adopts these bytes without copying, because nothing else references them, and returns the same
+            # The store adopts these bytes without copying, because nothing else references them, and returns the same
             # object in the end. For large sizes, the system allocates each page on first write.
             new_bytes, _ = _allocators()
-            self._store = _Store(new_bytes(size - start))
+            self._store = _new_store(new_bytes(size - start))
             self.view = self._store.getbuffer()
         elif preallocate or _ARRAY_KEY in bytes(first[:_MAX_HEAD_BYTES]):
             _, new_bytearray = _allocators()
@@ -94,6 +95,11 @@ class _Store(io.BytesIO):
     def close(self) -> None:
         with contextlib.suppress(BufferError):
             super().close()
+
+
+_new_store: Callable[[bytes], _Store] = _Store if compiled is None else compiled.BytesStore
+COPIES_WHILE_VIEWED = compiled is None
+"""Whether `LargeBody.whole` copies a trailing binary value if a view of it still exists."""
 
 
 class _Allocators(NamedTuple):

@@ -29,7 +29,7 @@ from rpcfw._protocols.native.wire.frames import (
     UNKEPT,
     Frame,
 )
-from rpcfw._protocols.native.wire.large import LargeBody
+from rpcfw._protocols.native.wire.large import COPIES_WHILE_VIEWED, LargeBody
 from rpcfw._protocols.native.wire.packed import PackedChunks, is_worth_keeping
 from rpcfw.errors import ProtocolError
 
@@ -40,7 +40,7 @@ _PEEK_BYTES = 4096
 A small read lets most of the next frame body be read directly into its final buffer.
 """
 _TAIL_BYTES = 256
-"""The number of bytes at the end of a large binary value that are read into the shared read buffer.
+"""The number of bytes at the end of a large binary value that the pure-Python core reads into the shared buffer.
 
 If a large message ends with a binary value, that value can get its own `BytesIO` (see `FrameReader.parts`).
 `BytesIO.getvalue` copies the data while a view of it exists, and the transport still holds the view from `target()`
@@ -291,7 +291,7 @@ class FrameReader(Splitter):
         _, kind, _, _, stream, _ = header
         if kind == CHUNK:
             self._include_next_header(stream, len(body))
-        elif self._is_parted(stream):
+        elif COPIES_WHILE_VIEWED and self._is_parted(stream):
             self._direct_end = max(0, len(body) - _TAIL_BYTES)
 
     def _is_parted(self, stream: int) -> bool:
