@@ -96,3 +96,30 @@ static PyObject *is_too_deep(PyObject *, PyObject *message) {
     PyBuffer_Release(&view);
     return PyBool_FromLong(is_exceeded);
 }
+
+/* Return the number of lists and maps in a msgpack message, and of their items and entries. Takes the message, and the
+   number of containers above which counting stops. A malformed message is counted as in limits/msgpack.py. */
+static PyObject *msgpack_counts(PyObject *, PyObject *const *given, Py_ssize_t count) {
+    if (count != 2) return PyErr_Format(PyExc_TypeError, "expected a message and a limit");
+    Py_ssize_t max_containers = PyNumber_AsSsize_t(given[1], NULL); /* clips a larger limit */
+    if (max_containers == -1 && PyErr_Occurred()) return NULL;
+    Py_buffer view;
+    if (PyObject_GetBuffer(given[0], &view, PyBUF_SIMPLE) < 0) return NULL;
+    Input in = {view.buf, (const unsigned char *)view.buf + view.len};
+    Py_ssize_t containers = 0;
+    unsigned long long values = 0;
+    while (has(&in, 1) && containers <= max_containers) {
+        unsigned head = *in.at++;
+        if ((head & 0xe0) == 0x80) { /* fixmap and fixarray */
+            containers++;
+            values += head & 0x0f;
+        } else if ((head & 0xfc) == 0xdc) { /* the even heads have a 16-bit size, and the odd ones a 32-bit size */
+            containers++;
+            values += take(&in, (int)Py_MIN(head & 1 ? 4 : 2, in.end - in.at));
+        } else if (head == 0xc1 || !skip_scalar(&in, head)) { /* no value starts with 0xc1 */
+            break;
+        }
+    }
+    PyBuffer_Release(&view);
+    return Py_BuildValue("nK", containers, values);
+}

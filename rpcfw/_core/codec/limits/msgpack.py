@@ -144,7 +144,11 @@ def count_msgpack(data: bytes, max_containers: int | None = None) -> MessageCoun
 
     Malformed messages are left for the decoder to reject.
     """
-    max_containers = max_containers or LIMITS.most_containers
+    count = records.msgpack_counts if records else _count_in_python
+    return MessageCounts(*count(data, max_containers or LIMITS.most_containers))
+
+
+def _count_in_python(data: bytes, max_containers: int) -> tuple[int, int]:
     position = containers = values = 0
     size = len(data)
     match_scalars = _scalars_pattern().match
@@ -169,4 +173,4 @@ def count_msgpack(data: bytes, max_containers: int | None = None) -> MessageCoun
             containers += 1
         else:
             break
-    return MessageCounts(containers, values)
+    return containers, values
