@@ -96,6 +96,25 @@ def test_exactly_matching_messages_are_decoded_in_the_core() -> None:
     assert left.calls == 2 * (choice.records is None)
 
 
+@pytest.mark.parametrize("buffer", [memoryview, bytearray, msgspec.Raw])
+def test_any_buffer_is_decoded_in_the_core(buffer: Any) -> None:
+    decode, left = decoders(Order)
+    assert decode(buffer(msgspec.msgpack.encode(ORDER))) == ORDER
+    assert left.calls == (choice.records is None)
+
+
+def test_a_view_is_read_up_to_its_end_and_then_released() -> None:
+    decode, _ = decoders(Order)
+    data = bytearray(msgspec.msgpack.encode(ORDER))
+    with memoryview(data)[:-1] as view, pytest.raises(msgspec.DecodeError, match="truncated"):
+        decode(view)
+    assert decode(data) == ORDER
+    data.append(0)  # this raises BufferError if the decoder still holds the buffer
+    with pytest.raises(msgspec.DecodeError, match="trailing"):
+        decode(data)
+    data.clear()
+
+
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
