@@ -12,7 +12,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, create_model, model_validator
 from pydantic_core import PydanticUseDefault
 
-from rpcfw._core.codec import encode_value, plan_of
+from rpcfw._core.codec import GUARDED_BYTES, encode_value, plan_of
 from rpcfw._core.codec.common.marks import marked_name
 from rpcfw._core.codec.receive import msgpack as decoders
 from rpcfw._core.speedups import choice
@@ -173,6 +173,15 @@ def test_the_core_handles_unset_fields_that_have_their_default(value, avoided, m
         monkeypatch.setattr(decoders, avoided, None)
     codec = plan_of(type(value))
     assert state_of(codec.decode(codec.encode(value))) == state_of(value)
+
+
+def test_the_core_decodes_large_messages_with_validators(monkeypatch):
+    if choice.records:
+        monkeypatch.setattr(decoders, "find_mark", None)
+    codec, lines = plan_of(list[Line]), CHECKED.lines * 2000
+    data = memoryview(codec.encode(lines))
+    assert len(data) > GUARDED_BYTES
+    assert outcome_of(codec.decode, data) == (state_of(lines), ["2"] * len(lines))
 
 
 def test_a_validator_runs_once_if_a_later_field_needs_conversion():

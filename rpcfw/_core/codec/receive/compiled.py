@@ -16,7 +16,6 @@ import msgspec
 
 from rpcfw._core.codec.common.core_schemas import Schema, definitions_in, is_strict, member_schemas, schema_of
 from rpcfw._core.codec.common.functions import Convert, same, then
-from rpcfw._core.codec.limits.bounds import GUARDED_BYTES
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.speedups import choice
 from rpcfw._core.tree import Items, Model, Node, PydanticClass, Record, Scalar, Union, node_of, per_node
@@ -82,11 +81,9 @@ def quick_decoder(node: Node, decode: Convert, *, is_arguments: bool = False) ->
     if (trial := _without_user_code(shape)) == shape:
         return quick
     # If the C decoder fails halfway, `decode` starts again, and the user's validators would run twice. So a trial
-    # run without the validators first shows whether the C decoder can handle the message. Only messages of up to
-    # `GUARDED_BYTES` (64 KiB) are decoded twice in this way. A message of 1 MiB, for example, goes straight to
-    # `decode`.
+    # run without the validators first shows whether the C decoder can handle the message.
     try_decode = choice.records.Decoder(trial, lambda data: None)
-    return lambda data: decode(data) if len(data) > GUARDED_BYTES or try_decode(data) is None else quick(data)
+    return lambda data: decode(data) if try_decode(data) is None else quick(data)
 
 
 class _AfterValidator(functools.partial[object]):
