@@ -25,18 +25,35 @@ static PyObject *json_counts(PyObject *module, PyObject *document) {
     return Py_BuildValue("nnn", containers, commas, greatest);
 }
 
-/* Return the number of bytes that would start a list or a map in msgpack. Some may be part of another value. */
-static PyObject *container_heads(PyObject *module, PyObject *message) {
-    Py_buffer view;
-    if (PyObject_GetBuffer(message, &view, PyBUF_SIMPLE) < 0) return NULL;
+/* Return the number of bytes from `first` to `last` in a buffer. */
+static Py_ssize_t count_between(const Py_buffer *view, unsigned char first, unsigned char last) {
+    constexpr int BLOCK = 128; /* compilers vectorize a loop of a fixed length whose sum fits in a byte */
+    const unsigned char *at = view->buf, *end = at + view->len, span = last - first;
     Py_ssize_t count = 0;
-    const unsigned char *bytes = view.buf;
-    for (Py_ssize_t at = 0; at < view.len; at++) {
-        /* 0x80 to 0x9f start the short ones, and 0xdc to 0xdf the others. */
-        count += ((bytes[at] & 0xe0) == 0x80) | ((bytes[at] & 0xfc) == 0xdc);
+    for (; end - at >= BLOCK; at += BLOCK) {
+        unsigned char in_block = 0;
+        for (int i = 0; i < BLOCK; i++) in_block += (unsigned char)(at[i] - first) <= span;
+        count += in_block;
+    }
+    for (; at < end; at++) count += (unsigned char)(*at - first) <= span;
+    return count;
+}
+
+/* Return how often some distinct bytes occur in a message. Takes (message, bytes), and reads the message once for each
+   run of consecutive bytes. */
+static PyObject *occurrences(PyObject *, PyObject *const *given, Py_ssize_t count) {
+    if (count != 2 || !PyBytes_Check(given[1])) return PyErr_Format(PyExc_TypeError, "expected a message and bytes");
+    Py_buffer view;
+    if (PyObject_GetBuffer(given[0], &view, PyBUF_SIMPLE) < 0) return NULL;
+    const unsigned char *some = (const unsigned char *)PyBytes_AS_STRING(given[1]);
+    Py_ssize_t size = PyBytes_GET_SIZE(given[1]), found = 0;
+    for (Py_ssize_t i = 0; i < size; i++) {
+        unsigned char first = some[i];
+        while (i + 1 < size && some[i + 1] == some[i] + 1) i++;
+        found += count_between(&view, first, some[i]);
     }
     PyBuffer_Release(&view);
-    return PyLong_FromSsize_t(count);
+    return PyLong_FromSsize_t(found);
 }
 
 constexpr int MAX_MESSAGE_DEPTH = 1024; /* must match limits/depth.py */

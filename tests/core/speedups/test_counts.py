@@ -44,3 +44,13 @@ def test_the_compiled_core_does_not_count_in_python(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(limits, "_count_in_python", lambda *given: calls.append(given) or (0, 0))
     limits.count_msgpack(MESSAGE)
     assert len(calls) == (limits.records is None)
+
+
+@pytest.mark.parametrize(
+    "some", [b"", b"\x00", b"\xff", b"\x00\x01\x02\x04\x08", b"\xfe\xff\x00", bytes(range(256))]
+)
+def test_bytes_are_counted_at_any_length_and_offset(some: bytes) -> None:
+    data = memoryview(random.Random(SEED).randbytes(300) + b"\xff" * 300)
+    for size in range(len(data)):
+        for part in (data[:size], data[size:]):
+            assert limits._occurrences(part, some) == sum(map(bytes(part).count, some))

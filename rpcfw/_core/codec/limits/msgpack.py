@@ -28,7 +28,7 @@ from rpcfw._core.speedups.choice import records
 _INT_BYTES = 48
 _NEW_INTS = bytes(range(0xE0, 0xFB))
 """The integers from -32 to -6. They are the only one-byte scalars that need memory, as CPython caches -5 to 256."""
-_UINT8 = 0xCC
+_UINT8 = b"\xcc"
 """The first byte of the integers from 128 to 255, whose second byte may look like one of `_NEW_INTS`."""
 _CONTAINER_HEADS = bytes([*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF])
 """The first bytes of fixmap and fixarray, and of array 16, array 32, map 16 and map 32."""
@@ -60,19 +60,21 @@ def _guarded(model: CostModel, decode: Convert, checked_sizes: range) -> Convert
 
     def decode_guarded(data: Buffer) -> object:
         if least <= len(data) < end:
-            check_msgpack(model, bytes(data))
+            check_msgpack(model, data)
         return decode(data)
 
     return decode_guarded if checked_sizes else decode
 
 
-def check_msgpack(model: CostModel, data: bytes) -> None:
+def check_msgpack(model: CostModel, data: Buffer) -> None:
     """Raise LimitError if a msgpack message exceeds a limit."""
+    if records is None:  # one copy for all the steps that need `bytes` in pure Python
+        data = bytes(data)
     size = len(data)
     # Integers have no price, because the size of the message limits their memory. But `_NEW_INTS` expand the most, from
     # one byte to a whole object, so a 16 MiB list of -10 needs hundreds of MiB. Check that this much memory is free.
     if model.has_ints and size * _INT_BYTES > MIN_DECODED_BYTES:
-        new_ints = _occurrences(data, _NEW_INTS) - data.count(_UINT8)
+        new_ints = _occurrences(data, _NEW_INTS) - _occurrences(data, _UINT8)
         if new_ints * _INT_BYTES > MIN_DECODED_BYTES:
             check_free_memory(min(new_ints, count_msgpack(data).values) * _INT_BYTES)
     # Some enums create a new member for each unknown number. An unknown number starts with a byte that is not in
@@ -88,14 +90,18 @@ def check_msgpack(model: CostModel, data: bytes) -> None:
         check_price(model, counts, lambda: decode_untyped(data), _recount, is_json=False)
 
 
-def _occurrences(data: bytes, some: bytes) -> int:
-    return len(data) - len(data.translate(None, some))
+def _occurrences_in_python(data: Buffer, some: bytes) -> int:
+    if len(some) == 1:
+        return bytes(data).count(some)
+    return len(data) - len(bytes(data).translate(None, some))
 
 
-container_heads = (
-    records.container_heads if records else functools.partial(_occurrences, some=_CONTAINER_HEADS)
-)
-"""Returns the number of bytes in a message that could start a list or a map."""
+_occurrences = records.occurrences if records else _occurrences_in_python
+
+
+def container_heads(data: Buffer) -> int:
+    """Return the number of bytes in a message that could start a list or a map."""
+    return _occurrences(data, _CONTAINER_HEADS)
 
 
 def _recount(value: object) -> MessageCounts:
@@ -139,7 +145,7 @@ _LENGTH_PREFIXED = {
 _LENGTH_PREFIXED_BY_HEAD = {head: sizes for heads, sizes in _LENGTH_PREFIXED.items() for head in heads}
 
 
-def count_msgpack(data: bytes, max_containers: int | None = None) -> MessageCounts:
+def count_msgpack(data: Buffer, max_containers: int | None = None) -> MessageCounts:
     """Return the counts of a msgpack message. Counting stops once the containers exceed a limit.
 
     Malformed messages are left for the decoder to reject.
@@ -148,7 +154,7 @@ def count_msgpack(data: bytes, max_containers: int | None = None) -> MessageCoun
     return MessageCounts(*count(data, max_containers or LIMITS.most_containers))
 
 
-def _count_in_python(data: bytes, max_containers: int) -> tuple[int, int]:
+def _count_in_python(data: Buffer, max_containers: int) -> tuple[int, int]:
     position = containers = values = 0
     size = len(data)
     match_scalars = _scalars_pattern().match
