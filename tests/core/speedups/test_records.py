@@ -96,6 +96,27 @@ def test_exactly_matching_messages_are_decoded_in_the_core() -> None:
     assert left.calls == 2 * (choice.records is None)
 
 
+@dataclasses.dataclass
+class Amounts:
+    amount: float
+    either: float | int
+
+
+@pytest.mark.parametrize("number", [0, 127, -1, -33, 200, 2**53 + 1, 2**64 - 1, -(2**63)])
+def test_an_integer_in_a_float_field_is_converted_in_the_core(number: int) -> None:
+    decode, left = decoders(Amounts)
+    data = msgspec.msgpack.encode(Amounts(number, number))
+    assert repr(decode(data)) == repr(left.decode(data)) == repr(Amounts(float(number), number))
+    assert left.calls == (choice.records is None)
+
+
+@pytest.mark.parametrize("text", ["a" * 2000, "a" * 2000 + "ö"], ids=["ASCII", "other"])
+def test_long_strings_are_decoded_in_the_core(text: str) -> None:
+    decode, left = decoders(Place)
+    assert decode(msgspec.msgpack.encode(Place(text, b""))) == Place(text, b"")
+    assert left.calls == (choice.records is None)
+
+
 @pytest.mark.parametrize("buffer", [memoryview, bytearray, msgspec.Raw])
 def test_any_buffer_is_decoded_in_the_core(buffer: Any) -> None:
     decode, left = decoders(Order)

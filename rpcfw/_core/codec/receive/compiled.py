@@ -27,6 +27,8 @@ _SCALARS = {type(None): 1, bool: 2, int: 4, float: 8, str: 16, bytes: 32}
 """Bit flags for the scalar types. They must match `records.c`."""
 _DICT = 128
 """The bit flag that makes `Shape.item` describe the values of a dict."""
+_INT_AS_FLOAT = 256
+"""The bit flag that converts an integer to a float, as msgspec does, unless integers are allowed too."""
 _TIMESTAMP = 64
 """The bit flag for a msgpack timestamp, which `Shape.validate` receives as encoded bytes."""
 _decode_timestamp = msgspec.msgpack.Decoder(datetime.datetime).decode
@@ -146,6 +148,8 @@ def _shape_of(node: Node, enclosing: tuple[Node, ...], budget: _Budget) -> Shape
     if node.wrapped or node in enclosing:  # a wrapper may add constraints
         raise _UnsupportedError
     match node:
+        case Scalar() if node.cls is float:
+            return Shape(_SCALARS[float] | _INT_AS_FLOAT)
         case Scalar() if node.cls in _SCALARS:
             return Shape(_SCALARS[node.cls])
         case Items() if node.cls is list:
@@ -319,6 +323,7 @@ class _ModelReader:
             shape = Shape(_CONVERTED_KINDS[kind])
         elif kind == "literal":
             shape = _union_of([_shape_of(node_of(type(tag)), (), self._budget) for tag in schema["expected"]])
+            shape = shape._replace(scalars=shape.scalars & ~_INT_AS_FLOAT)  # pydantic must see the integer
         elif kind in (*_SCALAR_KINDS, "list"):
             shape = self._shape_in({key: schema[key] for key in schema.keys() - _CONSTRAINTS}, enclosing)
         else:
