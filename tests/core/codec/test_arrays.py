@@ -210,6 +210,20 @@ def test_large_arguments_are_not_copied(cls):
         assert all(np.shares_memory(each, np.frombuffer(message, np.uint8)) for each in received.rest)
 
 
+def test_a_large_message_of_small_arrays_is_not_walked_in_python(monkeypatch):
+    plan = plan_of(list[np.ndarray])
+    message = plan.encode([np.ones(1000, np.uint8)] * 100)
+    monkeypatch.setattr("rpcfw._core.codec.common.arrays.LAYOUTS", None)
+    assert len(plan.decode(message)) == 100
+
+
+def test_the_smallest_large_array_is_not_copied_at_the_end_of_a_message():
+    plan = plan_of(tuple[str, np.ndarray])
+    message = joined(plan.encode(("a" * 100_000, np.ones(64 * 1024, np.uint8))))
+    _, received = plan.decode(message)
+    assert np.shares_memory(received, np.frombuffer(message, np.uint8))
+
+
 def test_results_that_are_being_sent_do_not_share_memory():
     array, plan, sent = np.zeros(1 << 20, np.uint8), plan_of(np.ndarray), []
     plan.encode(array)  # leaves a spare buffer
