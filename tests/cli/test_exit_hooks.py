@@ -83,3 +83,13 @@ def test_a_second_signal_ends_the_wait_for_threads(start: Start, folder: Path) -
     running.wait_for("for threads to finish")
     running.signal(signal.SIGINT)
     assert running.code() == 130
+
+
+@pytest.mark.parametrize("options", [(), ("--workers", "2")])
+def test_files_that_the_application_leaves_open_are_flushed(start: Start, folder: Path, options) -> None:
+    (folder / "app.py").write_text(f"{APP}\naudit = open('audit.log', 'a')\naudit.write('started')")
+    running = start("run", "app.py:App", "--listen", "tcp://127.0.0.1:0", *options)
+    running.serving()
+    running.signal(signal.SIGTERM)
+    assert running.code() == 0
+    assert (folder / "audit.log").read_text().startswith("started")
