@@ -76,9 +76,8 @@ class _Upload:
 
     def __init__(self, items: AsyncIterable[Any], bridge: LoopBridge) -> None:
         self._items, self._bridge = aiter(items), bridge
-        self._ready: deque[Any] = (
-            deque()
-        )  # the rest of a received batch, which a thread reads without the event loop
+        # A thread reads the rest of a received batch without the event loop.
+        self._ready = self._items.unread if isinstance(self._items, Items) else deque()
         self._is_simulated = getattr(asyncio.get_running_loop(), "is_simulated", False)
 
     def __iter__(self) -> Self:
@@ -104,8 +103,6 @@ class _Upload:
     async def _read(self) -> Any:
         if (item := self._take_ready()) is END:
             item = await anext(self._items, END)
-        if isinstance(self._items, Items):
-            self._ready += self._items.take_buffered()
         return item
 
     def __aiter__(self) -> Self:
@@ -126,7 +123,7 @@ class _Upload:
         """Close the stream. Another event loop leaves that to the end of the call."""
         if self._bridge.is_on_loop:
             async with aclosing(self._items):
-                self._ready.clear()
+                pass
 
 
 def thread_arguments(call: Call) -> tuple[list[Any], Callable[[], None] | None]:

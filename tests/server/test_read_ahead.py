@@ -197,6 +197,26 @@ def test_an_upload_does_not_run_ahead_of_a_middleware_that_reads_its_items(rows,
     assert next(source).number == 3
 
 
+async def test_a_middleware_can_read_the_items_that_a_sync_method_has_left():
+    @rpcfw.service
+    class Head:
+        def head(self, numbers: Iterator[int]) -> list[int]:
+            return [*itertools.islice(numbers, 5)]
+
+    def with_rest(handler):
+        async def handle(call):
+            return await handler(call) + [number async for number in call.arguments[0]]
+
+        return handle
+
+    async def numbers():
+        for number in range(100):
+            yield number
+
+    async with in_memory(Head(), middleware=[with_rest]) as client:
+        assert await client.stub(Head).head(numbers()) == [*range(100)]
+
+
 @pytest.mark.parametrize("size", [10_000, 50_000, 1_000_000])
 async def test_a_sync_generator_is_no_further_ahead_than_an_async_one(size):
     async def produced_for_an_idle_reader(method):
