@@ -95,8 +95,20 @@ class Gate(Policy, msgspec.Struct, frozen=True):
 
     def of(self, node: Node) -> Convert:
         """Return a function that repairs a part of a reply if necessary."""
+        return self._repairer(node).of(node)
+
+    def _repairer(self, node: Node) -> _Repairer:
         keeps_subclasses = self.accepts_subclasses or not node.holds(writes_own_classes)
-        return _Repairer(validates=False, keeps_subclasses=keeps_subclasses, gate=self).of(node)
+        return _Repairer(validates=False, keeps_subclasses=keeps_subclasses, gate=self)
+
+    def with_fields_first(self, node: Node, gated: Convert, write_repaired: Convert) -> Convert:
+        """Repair a page at once if it fails outside its collections. Each test in `gated` would read all rows first."""
+        if not (isinstance(node, Record) and node.holds(_is_list_or_dict)):
+            return gated
+        repair = on_first_use(
+            lambda: then(Reducer().checker(node), self._repairer(node).always(node), write_repaired)
+        )
+        return if_exact(expectation(node, _OutsideCollections(self.accepts_subclasses)), gated, repair)
 
     def is_open(self, node: Node) -> bool:
         """Return whether any value of a type passes."""
@@ -154,6 +166,15 @@ class Gate(Policy, msgspec.Struct, frozen=True):
 
 EXACT_CLASSES = Gate()
 WITH_SUBCLASSES = Gate(accepts_subclasses=True)
+
+
+class _OutsideCollections(Gate, frozen=True):
+    def is_open(self, node: Node) -> bool:
+        return _is_list_or_dict(node) or super().is_open(node)
+
+
+def _is_list_or_dict(node: Node) -> bool:
+    return isinstance(node, Items | Entries)
 
 
 def _is_checked(node: Node) -> bool:
