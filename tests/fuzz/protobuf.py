@@ -353,7 +353,12 @@ def main():
     generator, counts, blocks = Generator(random.Random(options.seed)), collections.Counter(), []
     # Each type fills caches in Python when it first has some error, so a search for leaks uses few types.
     codecs = codecs_of(generator, 50 if options.leaks else max(50, options.messages // 1000))
+    first_state = generator.rng.getstate()
     for tenth in range(1, 11):
+        if (
+            options.leaks and tenth == 6
+        ):  # the second half repeats the first, whose errors have filled the caches
+            generator.rng.setstate(first_state)
         counts += fuzz(generator, codecs, options.messages // 10)
         gc.collect()
         blocks.append(sys.getallocatedblocks())
