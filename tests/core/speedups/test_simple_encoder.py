@@ -28,9 +28,14 @@ def test_the_rows_before_a_scalar_are_encoded_once(last):
         return msgspec.msgpack.encode(value)
 
     value = {"rows": [{"id": number} for number in range(1000)], "last": last}
-    assert simple_encoder(node_of(dict[str, Any]), otherwise)(value) == msgspec.msgpack.encode(value)
+    encode = simple_encoder(node_of(dict[str, Any]), otherwise) or otherwise  # the pure-Python core has none
+    assert encode(value) == msgspec.msgpack.encode(value)
     assert len(passed_on) == (0 if records else 1)
 
 
 def test_a_value_that_is_mostly_one_string_is_left_to_msgspec():
-    assert simple_encoder(node_of(dict[str, Any]), lambda _: None)({"text": "x" * 5000}) is None
+    def otherwise(value):
+        return None
+
+    encode = simple_encoder(node_of(dict[str, Any]), otherwise) or otherwise
+    assert encode({"text": "x" * 5000}) is None
