@@ -122,7 +122,7 @@ async def test_the_subscriber_of_a_blocked_thread_is_sent_away_at_once(scheme):
             try:
                 yield Event(1)
                 steps.append("waits")
-                yield arrivals.get(timeout=60)
+                yield arrivals.get(timeout=20)
             finally:
                 steps.append("closed")
 
@@ -130,7 +130,7 @@ async def test_the_subscriber_of_a_blocked_thread_is_sent_away_at_once(scheme):
         events = client.stub(PlainFeed).follow(0)
         await anext(events)
         await until(lambda: steps)
-        shutdown = asyncio.create_task(server.drain())
+        shutdown = asyncio.create_task(server.drain(grace_s=600))
         assert await rest_of(events) == ([], Code.UNAVAILABLE)
         assert steps == ["waits"]
         arrivals.put(Event(2))

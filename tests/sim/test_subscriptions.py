@@ -81,7 +81,7 @@ async def run_server(log, running, host):
         server = rpcfw.serve(Feed(log), listen="tcp://0.0.0.0:7000", protocols=[Grpc()])
         async with server, rpcfw.register(server, REGISTRY, advertise=f"tcp://{host.name}:7000"):
             deploy = running[host.name] = asyncio.Event()
-            while not deploy.is_set():  # noqa: ASYNC110  # tasks of a crashed host must not be woken
+            while not deploy.is_set():  # tasks of a crashed host must not be woken
                 await asyncio.sleep(0.05)
             await server.drain()
         await asyncio.sleep(0.5)

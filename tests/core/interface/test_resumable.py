@@ -2,7 +2,7 @@
 
 import dataclasses
 from collections.abc import AsyncIterator
-from typing import Annotated, NamedTuple, NewType, NotRequired, TypedDict
+from typing import Annotated, NamedTuple, NewType, NotRequired, Protocol, TypedDict
 
 import msgspec
 import pydantic
@@ -138,3 +138,35 @@ def test_resumable_takes_one_parameter_and_its_field(cursor):
 def test_resumable_without_parentheses_names_the_fix():
     with pytest.raises(InterfaceError, match=r'as in @rpcfw.resumable\(after="id"\)'):
         rpcfw.resumable(lambda: None)
+
+
+@pytest.mark.parametrize("declared", [lambda method: method, rpcfw.resumable(after="id")])
+def test_an_implementation_cannot_add_or_change_the_cursor(declared):
+    @rpcfw.service
+    class Feed(Protocol):
+        @declared
+        def follow(self, after: int, since: int) -> AsyncIterator[Event]: ...
+
+    class LogFeed(Feed):
+        @rpcfw.resumable(since="id")
+        async def follow(self, after: int, since: int) -> AsyncIterator[Event]:
+            yield Event(1)
+
+    with pytest.raises(
+        InterfaceError, match=r"LogFeed.follow .* move @rpcfw.resumable\(.*\) to the interface"
+    ):
+        rpcfw.serve(LogFeed())
+
+
+def test_an_implementation_may_repeat_the_cursor():
+    @rpcfw.service
+    class Feed(Protocol):
+        @rpcfw.resumable(after="id")
+        def follow(self, after: int) -> AsyncIterator[Event]: ...
+
+    class LogFeed(Feed):
+        @rpcfw.resumable(after="id")
+        async def follow(self, after: int) -> AsyncIterator[Event]:
+            yield Event(1)
+
+    rpcfw.serve(LogFeed())
