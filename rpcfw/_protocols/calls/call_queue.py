@@ -6,7 +6,15 @@ from collections import OrderedDict
 from collections.abc import Callable, Sized
 
 from rpcfw._core.call import Call
+from rpcfw._core.interface import CallKind
+from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.errors import Code, Origin, RpcError
+
+logger = get_logger("rpcfw")
+
+_WARN_AFTER_S = 5.0
+"""How long a stream waits before it is logged. Streams have no default timeout, so the wait may never end."""
 
 
 class CallQueue:
@@ -59,6 +67,9 @@ class CallQueue:
             )
         place: asyncio.Future[bool] = self._loop.create_future()
         self._waiting[place] = call
+        warning = None
+        if call.method.kind is not CallKind.UNARY:
+            warning = self._loop.call_later(_WARN_AFTER_S, self._warn, call)
         try:
             async with asyncio.timeout_at(None if call.deadline == math.inf else call.deadline):
                 return await place
@@ -66,6 +77,8 @@ class CallQueue:
             what = "the deadline passed while this call was queued"
             raise self._error(Code.DEADLINE_EXCEEDED, call, what) from None
         finally:
+            if warning is not None:
+                warning.cancel()
             if place.done() and not place.cancelled():
                 self._woken -= 1
             self._waiting.pop(place, None)
@@ -100,6 +113,11 @@ class CallQueue:
 
     def _free_slots(self) -> int:
         return self.limit - len(self._calls) - self._woken
+
+    def _warn(self, call: Call) -> None:
+        what = f"this stream has been queued for {_WARN_AFTER_S:g} s"
+        message = self._error(Code.RESOURCE_EXHAUSTED, call, what).message
+        counting_repeats(logger, self._peer).warning("%s", message)
 
     def _error(self, code: Code, call: Call, what: str) -> RpcError:
         advice = "increase max_streams on the server or ConnectionOptions.pool_size on the client"
