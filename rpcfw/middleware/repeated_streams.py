@@ -7,7 +7,7 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from rpcfw._core.call import Call, Handler
-from rpcfw._core.items import Batch, batches_of, is_cancel_safe, stream_start
+from rpcfw._core.items import Batch, StreamStart, batches_of, is_cancel_safe, stream_start
 from rpcfw.errors import RpcError
 
 
@@ -52,8 +52,7 @@ class RepeatedReply:
                     self._batches = batches_of(self._items)
                 batch = await self._batches.__anext__()
             except RpcError as error:
-                # Do not retry once `wait_started` has returned, because the caller could then miss events.
-                if (start := stream_start.get()) is not None and not start.withdraw():
+                if not self._withdraw_start():
                     raise
                 wait_s = self._attempts.wait_s(error)
                 if wait_s is None:
@@ -66,10 +65,23 @@ class RepeatedReply:
             self._items = None
             self._call = self._attempts.next_call()
 
+    def _withdraw_start(self) -> bool:
+        """Reset the stream's start for a retry. Return False if the caller would miss the events in between."""
+        start = stream_start.get()
+        if start is None:
+            return True
+        is_subscribed = start.is_set and self._call.method.subscription
+        return not is_subscribed and start.withdraw()
+
     async def aclose(self) -> None:
         """Close the current attempt's stream."""
         if self._items is not None:
             await self._items.aclose()
+
+
+def is_awaited(start: StreamStart | None) -> bool:
+    """Return whether the caller is still in `wait_started`, so that it does not expect any event yet."""
+    return start is not None and start.waiter is not None and not start.is_set
 
 
 class RepeatableSource:
