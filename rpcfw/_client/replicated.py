@@ -14,7 +14,7 @@ from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.capabilities import inherits
 from rpcfw._core.idempotency_keys import CHOSEN, FORWARDED, KEY, REDIRECTS
 from rpcfw._core.metadata import add_metadata, pack_metadata
-from rpcfw._protocols.calls.stub import Caller, PinAware
+from rpcfw._protocols.calls.stub import Caller, CloseAware, PinAware
 from rpcfw.middleware.idempotency.keys import IdempotencyKeys
 
 _REDIRECT_METADATA = pack_metadata({REDIRECTS: "1"})
@@ -23,7 +23,7 @@ _REDIRECT_METADATA_PREFIX = b"\x82" + _REDIRECT_METADATA[1:]
 """The same entry after the msgpack header for a map of two entries (0x82). The second entry must be appended."""
 
 
-class ReplicatedCaller(PinAware):
+class ReplicatedCaller(PinAware, CloseAware):
     """Wraps a client for the stubs of replicated services.
 
     Args:
@@ -48,6 +48,10 @@ class ReplicatedCaller(PinAware):
 
     def _with_pin_check(self, handler: Handler) -> Handler:
         return self._client._with_pin_check(handler) if inherits(self._client, PinAware) else handler
+
+    async def _closes_before(self, time: float) -> bool:
+        assert inherits(self._client, CloseAware)
+        return await self._client._closes_before(time)
 
     def handler(self, call: Call, /) -> Awaitable[Any]:
         """Send a call, with an idempotency key unless its method is idempotent."""

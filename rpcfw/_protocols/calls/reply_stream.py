@@ -29,7 +29,7 @@ class ReplyStream(Items):
     __slots__ = ("_reply",)
 
     def __init__(self, path: str, call: Callable[[], Awaitable[Any]]) -> None:
-        self._reply = _Reply(path, call)
+        self._reply = Reply(path, call, StreamStart())
         super().__init__(self._reply)
 
     async def wait_started(self) -> None:
@@ -48,7 +48,7 @@ class ReplyStream(Items):
         self._reply.release(has_ended=self._over)
 
 
-class _Reply:
+class Reply:
     """The internal state of a `ReplyStream`, which reads the reply in batches.
 
     The state is a separate object so that tasks and tracebacks do not keep the `ReplyStream` alive.
@@ -56,7 +56,7 @@ class _Reply:
 
     cancel_safe = True  # a cancelled read loses no items; see `is_cancel_safe`
 
-    def __init__(self, path: str, call: Callable[[], Awaitable[Any]]) -> None:
+    def __init__(self, path: str, call: Callable[[], Awaitable[Any]], start: StreamStart) -> None:
         self._path = path
         self._call = call
         self._over = False
@@ -68,7 +68,7 @@ class _Reply:
         self._closing: asyncio.Task[None] | None = None
         self._unread: Batch | BaseException | None = None  # the task's output, until a reader takes it
         self._readers = Notifier()
-        self._start = StreamStart()
+        self._start = start
         self._batch_requested: asyncio.Future[None] | None = None  # resolved by a reader
         self._creator = _current_task()
         self._watches_creator = self._last_read_cancelled = False
@@ -93,7 +93,7 @@ class _Reply:
             elif self._over:
                 start.wake(self._unread if isinstance(self._unread, BaseException) else self._closed_error())
             elif self._task is None:
-                self._begin()
+                self.begin()
         if (error := await asyncio.shield(start.waiter)) is not None:
             raise error
 
@@ -165,7 +165,7 @@ class _Reply:
                 # A reader that was already waiting must not mistake `aclose` for the normal end of the stream.
                 raise self._closed_error() if has_waited else StopAsyncIteration
             if self._task is None:
-                self._begin()
+                self.begin()
             if self._batch_requested is not None and not self._batch_requested.done():
                 self._batch_requested.set_result(None)
             has_waited = True
@@ -178,7 +178,8 @@ class _Reply:
         finally:
             del output  # its traceback references this frame, which would form a cycle
 
-    def _begin(self) -> None:
+    def begin(self) -> None:
+        """Start the call in a copy of the current context."""
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
         self._task = self._loop.create_task(self._relay(), name=f"rpcfw {self._path}")

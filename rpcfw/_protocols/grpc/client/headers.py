@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from rpcfw._core.idempotency_keys import CHOSEN, KEY, KEY_ORIGIN, has_generated_key
+from rpcfw._core.interface.resumable import CURSOR_HEADER
 from rpcfw._core.metadata import grouped, parts_of, repeated, unpack_metadata
 from rpcfw._protocols.grpc.status import encode_base64
 from rpcfw._protocols.grpc.versions import HEADER, TRAILER
@@ -21,7 +22,7 @@ _NAME: Final = re.compile(r"[0-9a-z_.-]+")
 _TRANSPORT: Final = frozenset(
     "connection content-length content-type host keep-alive proxy-connection te transfer-encoding upgrade grpc-timeout "
     f"grpc-encoding grpc-accept-encoding grpc-status grpc-message grpc-status-details-bin :status {EXECUTED} "
-    f"{TRAILER}".split()
+    f"{TRAILER} {CURSOR_HEADER}".split()
 )
 
 
