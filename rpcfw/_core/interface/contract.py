@@ -18,7 +18,7 @@ from rpcfw._core.interface.markers import guards_in
 from rpcfw._core.interface.rules import function_name
 from rpcfw._core.interface.schema import method_schema, service_schema
 from rpcfw._core.interface.spec import ContractMarker, MethodSpec, ServiceSpec
-from rpcfw._core.tree import Model, PydanticClass, Reach, Record
+from rpcfw._core.tree import Model, PydanticClass, Reach, Record, node_of
 from rpcfw._core.tree.classes import config_of
 from rpcfw.errors import InterfaceError, error_info
 
@@ -62,6 +62,8 @@ def _method(method: MethodSpec, describer: Describer | None) -> Schema:
     schema["raises"] = []
     if guards := guards_in(method.markers):
         schema["guards"] = [function_name(each.provider) for each in guards]
+    if method._is_resumable:
+        schema["cursor"] = _cursor(method)
     for each in method.parameters:
         for note in without_annotations(each.type)[1]:
             if type(note).__module__ == "fastapi.params" and hasattr(note, "is_required"):
@@ -77,6 +79,17 @@ def _method(method: MethodSpec, describer: Describer | None) -> Schema:
         if isinstance(marker, ContractMarker):
             schema |= marker._contract(method)
     return schema
+
+
+def _cursor(method: MethodSpec) -> Schema:
+    """Return the parameter of a resumable method, and the names or positions of its items' cursor on the wire."""
+    declared = next(each["values"] for each in method.schema["markers"] if each["name"] == "resumable")
+    keys: set[str | int] = set()
+    for shape in (each.shape for each in node_of(method.result).members if isinstance(each, Record)):
+        index = [field.attribute for field in shape.fields].index(declared["field"])
+        first_position = 0 if shape.tag is None else 1
+        keys.add(shape.fields[index].name if shape.layout == "map" else first_position + index)
+    return {"parameter": declared["parameter"], "keys": sorted(keys, key=str)}
 
 
 def _definitions(describer: Describer, *, in_computed_field: bool = False) -> dict[str, Any]:
