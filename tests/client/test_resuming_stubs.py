@@ -185,7 +185,7 @@ async def test_a_generic_stub_does_not_resume_without_a_cursor():
             await anext((await generic_stub(client, "tests.Feed")).stream("follow"))
 
 
-@pytest.mark.parametrize(("item", "make"), [(Sparse, Sparse), (Renamed | Event, Event)])
+@pytest.mark.parametrize(("item", "make"), [(Sparse, Sparse), (Renamed | Row, Renamed)])
 async def test_a_generic_stub_fails_if_it_cannot_find_the_cursor_of_an_item(item, make):
     async with rpcfw.serve(feed_of(item, make)()) as server, rpcfw.connect(server.endpoint) as client:
         await anext(events := (await generic_stub(client, "tests.Feed")).stream("follow", topic="a"))
