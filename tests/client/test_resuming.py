@@ -297,8 +297,11 @@ async def test_a_token_that_has_expired_meanwhile_is_replaced_once(url, second_t
     def login(token):
         return [Login(StaticTokens({token: Principal("ada")}))]
 
+    async def next_token():
+        return next(tokens)
+
     network, tokens = Network(), itertools.chain(["old"], itertools.repeat(second_token))
-    async with network.client(url, middleware=[BearerToken(lambda: next(tokens))]) as client:
+    async with network.client(url, middleware=[BearerToken(next_token)]) as client:
         events = client.stub(Feed).follow(0)
         async with network.server(Feed([1]), middleware=login("old")):
             await anext(events)
@@ -390,6 +393,40 @@ async def test_closing_the_stream_ends_its_wait(items):
         await events.aclose()
         assert (await reading).code is Code.CANCELLED
         await asyncio.sleep(60)
+    assert feed.cursors == [0]
+
+
+@virtual_time
+async def test_closing_the_stream_as_it_is_lost_starts_no_attempt():
+    def lose_at_close(handler):
+        async def handle(call):
+            return Lost(await handler(call))
+
+        return handle
+
+    class Lost:
+        cancel_safe = True
+
+        def __init__(self, items):
+            self.items = items
+
+        def __aiter__(self):
+            return self
+
+        async def __anext__(self):
+            with contextlib.suppress(RpcError):
+                return await anext(self.items)
+            raise lost()
+
+        async def aclose(self):
+            await self.items.aclose()
+
+    feed = Feed([1], [2, "end"])
+    async with running(feed, middleware=[lose_at_close]) as stub:
+        reading = asyncio.create_task(error_of(events := stub.follow(0)))
+        await asyncio.sleep(1)
+        await events.aclose()
+        await reading
     assert feed.cursors == [0]
 
 
