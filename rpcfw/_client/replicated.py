@@ -14,7 +14,8 @@ from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.capabilities import inherits
 from rpcfw._core.idempotency_keys import CHOSEN, FORWARDED, KEY, REDIRECTS
 from rpcfw._core.metadata import add_metadata, pack_metadata
-from rpcfw._protocols.calls.stub import Caller, CloseAware, PinAware
+from rpcfw._protocols.calls.reply_stream import CloseAware
+from rpcfw._protocols.calls.stub import Caller, PinAware
 from rpcfw.middleware.idempotency.keys import IdempotencyKeys
 
 _REDIRECT_METADATA = pack_metadata({REDIRECTS: "1"})

@@ -18,6 +18,14 @@ from rpcfw._core.runtime.running_loop import running_loop
 from rpcfw.errors import Code, RpcError
 
 
+class CloseAware:
+    """A client that reports when it is closed, so that a subscription stops waiting to resume."""
+
+    async def _closes_before(self, time: float) -> bool:
+        """Wait until a time on the loop's clock. Return True as soon as the client is closed."""
+        raise NotImplementedError
+
+
 class ReplyStream(Items):
     """An async iterator over a streamed reply. Closing the stream or dropping all references to it cancels the call.
 
