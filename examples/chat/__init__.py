@@ -1,1 +1,1 @@
-"""A chat server whose rooms and members are remote references."""
+"""A chat that keeps every message across a restart of its server."""

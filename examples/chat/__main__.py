@@ -2,57 +2,49 @@
 
 import asyncio
 import sys
-from asyncio.subprocess import DEVNULL, PIPE
+import tempfile
+from uuid import uuid4
 
 import rpcfw
-from examples.chat.server import Chat
+from examples.chat.server import Chat, create
+from examples.ports import free_url
 
 
-class Screen:
-    """A listener that prints each message."""
-
-    def __init__(self) -> None:
-        self._changed = asyncio.Event()
-        self._last = ""
-
-    async def receive(self, line: str) -> None:
-        print(line, flush=True)
-        self._last = line
-        self._changed.set()
-        self._changed.clear()
-
-    async def until(self, line: str) -> None:
-        while self._last != line:
-            await self._changed.wait()
+async def show(chat: Chat) -> None:
+    async for message in chat.follow():
+        print(message.line, flush=True)
 
 
 async def join(endpoint: str, name: str) -> None:
-    async with rpcfw.connect(endpoint) as client:
-        room = await client.stub(Chat).room("lobby")
-        async with await room.join(name, Screen()) as member:
-            await member.say("(joined)")
-            while line := await asyncio.to_thread(sys.stdin.readline):
-                await member.say(line.strip())
+    async with rpcfw.connect(endpoint) as client, asyncio.TaskGroup() as tasks:
+        chat = client.stub(Chat)
+        member = await chat.join(name)
+        showing = tasks.create_task(show(chat))
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            key = uuid4()  # the server stores one message for each key, so a retry is safe
+            while True:
+                try:
+                    await member.say(line.strip(), key)
+                    break
+                except rpcfw.ReferenceLost:  # unlike a subscription, a reference ends with its server
+                    member = await rpcfw.with_options(chat, wait_for_ready=True, timeout_s=60).join(name)
+        showing.cancel()
 
 
-async def demo() -> None:
-    async with asyncio.timeout(60), rpcfw.serve(Chat()) as server, rpcfw.connect(server.endpoint) as client:
-        room, screen = await client.stub(Chat).room("lobby"), Screen()
-        async with await room.join("Ada", screen) as ada:
-            command = (sys.executable, "-m", "examples.chat", str(server.endpoint), "Bob")
-            bob = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=DEVNULL)
-            await screen.until("Bob: (joined)")
-            await ada.say("Hello, Bob!")
-            await screen.until("Ada: Hello, Bob!")
-            print("Killing Bob's process with SIGKILL")
-            bob.kill()
-            await screen.until("Bob: (left)")
-            await ada.say("The room still works.")
-            await screen.until("Ada: The room still works.")
-            await bob.communicate()
+async def demo(endpoint: str) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        async with asyncio.timeout(60), rpcfw.connect(endpoint, wait_for_ready=True) as client:
+            messages = client.stub(Chat).follow()  # one subscription for both servers
+            for name in ("Ada", "Bob"):
+                async with create(f"{folder}/chat.db") as chat, rpcfw.serve(chat, listen=endpoint):
+                    async with await client.stub(Chat).join(name) as member:
+                        await member.say("Hello!", uuid4())
+                    for _ in range(3):
+                        print((await anext(messages)).line)
+                print("The server has stopped")
 
 
 if __name__ == "__main__":
     if len(sys.argv) not in (1, 3):
         sys.exit(__doc__)
-    asyncio.run(join(*sys.argv[1:]) if sys.argv[1:] else demo())
+    asyncio.run(join(*sys.argv[1:]) if sys.argv[1:] else demo(free_url()))

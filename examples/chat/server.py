@@ -1,57 +1,67 @@
-"""The chat server. Run it with `rpcfw run examples.chat.server:Chat`."""
+"""The chat server. Run it with `rpcfw run examples.chat.server:create`."""
 
+import asyncio
 import contextlib
-from typing import Protocol
+import dataclasses
+import sqlite3
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from uuid import UUID, uuid4
 
 import rpcfw
 
 
-@rpcfw.service
-class Listener(Protocol):
-    """Receives a room's messages. Each client implements this interface."""
+@dataclasses.dataclass
+class Message:
+    """A line of the chat."""
 
-    @rpcfw.method(oneway=True, timeout_s=2)
-    async def receive(self, line: str) -> None: ...
+    id: int  # a valid cursor, because SQLite has only one writer at a time
+    line: str
 
 
 @rpcfw.service
 class Member(rpcfw.Remote):
-    """One user in one room. The user leaves when the reference is released."""
+    """One user in the chat. The user leaves when the reference is released."""
 
-    def __init__(self, name: str, listener: Listener, members: list[Member]) -> None:
-        self._name, self._listener, self._members = name, listener, members
+    def __init__(self, name: str, store: Callable[[str, UUID], None]) -> None:
+        self._name, self._store = name, store
 
-    async def say(self, text: str) -> None:
-        for member in [*self._members]:
-            with contextlib.suppress(rpcfw.RpcError):  # this member is unreachable or too far behind
-                await member._listener.receive(f"{self._name}: {text}")
+    async def say(self, text: str, key: UUID) -> None:
+        self._store(f"{self._name}: {text}", key)
 
     @rpcfw.on_release
     async def leave(self) -> None:
-        self._members.remove(self)
-        await self.say("(left)")
-
-
-@rpcfw.service
-class Room:
-    """A group of members that receive each other's messages."""
-
-    def __init__(self) -> None:
-        self._members: list[Member] = []
-
-    async def join(self, name: str, listener: rpcfw.Ref[Listener]) -> rpcfw.Ref[Member]:
-        # Nothing is awaited here, so the call cannot be cancelled before the member is exported.
-        member = Member(name, listener, self._members)
-        self._members.append(member)
-        return member
+        await self.say("(left)", uuid4())
 
 
 @rpcfw.service
 class Chat:
-    """Creates rooms on first use."""
+    """Stores each message, and streams it to all subscribers."""
 
-    def __init__(self) -> None:
-        self._rooms: dict[str, Room] = {}
+    def __init__(self, database: sqlite3.Connection) -> None:
+        database.execute("CREATE TABLE IF NOT EXISTS log (id INTEGER PRIMARY KEY, line, key UNIQUE)")
+        self._database, self._changed = database, asyncio.Event()
 
-    async def room(self, name: str) -> rpcfw.Ref[Room]:
-        return self._rooms.setdefault(name, Room())
+    @rpcfw.idempotent
+    async def join(self, name: str) -> rpcfw.Ref[Member]:
+        self._store(f"{name}: (joined)", uuid4())
+        return Member(name, self._store)
+
+    @rpcfw.resumable(after="id")
+    async def follow(self, after: int = 0) -> AsyncIterator[Message]:
+        query = "SELECT id, line FROM log WHERE id > ? ORDER BY id LIMIT 1"
+        while True:
+            while row := self._database.execute(query, [after]).fetchone():
+                after, line = row
+                yield Message(after, line)
+            await self._changed.wait()
+
+    def _store(self, line: str, key: UUID) -> None:
+        self._database.execute("INSERT OR IGNORE INTO log (line, key) VALUES (?, ?)", [line, key.hex])
+        self._changed.set()
+        self._changed.clear()
+
+
+@contextlib.asynccontextmanager
+async def create(path: str = "chat.db") -> AsyncGenerator[Chat]:
+    with contextlib.closing(sqlite3.connect(path, autocommit=True)) as database:
+        yield Chat(database)
