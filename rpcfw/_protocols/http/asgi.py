@@ -244,6 +244,10 @@ class AsgiExchange(Exchange):
             self._failure = IncompleteResponse(f"the response to {self.path!r} failed after it had started")
             self._finish()
 
+    def interrupt(self) -> None:
+        # An ASGI server also closes the connection if the application returns early. It then logs no traceback.
+        self._finish()
+
     async def drain(self) -> None:
         while self._messages:
             await self._changed.next_change()

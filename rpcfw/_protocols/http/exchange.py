@@ -172,6 +172,10 @@ class Exchange(abc.ABC):
         """End the response so that the client can detect that it is incomplete."""
 
     @abc.abstractmethod
+    def interrupt(self) -> None:
+        """Like `abort`, for a stream that the client will resume. Only a client that has stopped reading loses data."""
+
+    @abc.abstractmethod
     async def drain(self) -> None:
         """Wait until the client has read enough of the response for more to be written."""
 

@@ -39,6 +39,7 @@ from rpcfw._protocols.http.headers import METADATA, TIMEOUT, exchange_metadata, 
 from rpcfw._protocols.http.json_types import is_bytes
 from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.routing.router import OperationRouter
+from rpcfw._protocols.http.subscriptions.calls import ResumableCall
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError
 
@@ -200,6 +201,8 @@ class HttpGateway:
             cls = FormCall
         elif operation.is_proto:
             cls = self._proto_calls.ProtoCall
+        elif media_type == EVENT_STREAM and operation.resumable is not None and exchange.method != "HEAD":
+            cls = ResumableCall
         return cls(
             exchange, self._dispatcher, metadata, codec, values, content_type, media_type, is_gzip, timeout_s
         )
@@ -268,7 +271,7 @@ class HttpGateway:
         if spec.kind.streams_out:
             if is_bytes(spec.result) and not operation.result.events:  # the method can set any content type
                 return negotiate(accept, (BINARY, *_STREAM_TYPES)) or BINARY
-            offers = (EVENT_STREAM, *NDJSON) if operation.result.events else _STREAM_TYPES
+            offers = (EVENT_STREAM, *NDJSON) if operation.prefers_events else _STREAM_TYPES
         elif request_type != JSON and request_type in offers:
             # The first offer wins a tie, so the response defaults to the format of the request.
             offers = (request_type, *offers)

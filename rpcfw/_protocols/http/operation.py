@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rpcfw._core.interface import MethodSpec, Parameter
+from rpcfw._core.interface.resumable import Resumable
 from rpcfw._protocols.http.parts.body import RequestBody
 from rpcfw._protocols.http.parts.form import FormFields
 from rpcfw._protocols.http.parts.path import PathTemplate
@@ -47,6 +48,16 @@ class HttpOperation:
     is_proto: bool = False
     cancel_on_disconnect: bool = True
     hidden_services: frozenset[str] = frozenset()
+
+    @property
+    def resumable(self) -> Resumable | None:
+        """The marker that declares the method's cursor, or None."""
+        return self.method.marker(Resumable)
+
+    @property
+    def prefers_events(self) -> bool:
+        """Whether a stream is sent as server-sent events unless the client asks for another format."""
+        return bool(self.result.events) or (self.is_rest and self.resumable is not None)
 
     @property
     def in_body(self) -> tuple[Parameter, ...]:

@@ -28,6 +28,7 @@ class ResultFormat:
         other_statuses: The statuses that the method can set instead.
         media_type: The type of a raw body, or an empty string if the result is encoded.
         events: The ``id`` and ``event`` lines of server-sent events, each with the source of its value.
+        error_event: The name of the event that reports an error, which no item may have.
         field: The field of the result that is sent in its place.
         exclusion: The fields that JSON omits, or None.
     """
@@ -36,6 +37,7 @@ class ResultFormat:
     other_statuses: Sequence[int] = ()
     media_type: str = ""
     events: Sequence[tuple[str, EventSource]] = ()
+    error_event: str = "error"
     field: Parameter | None = None
     exclusion: Exclusion | None = None
 
@@ -70,7 +72,8 @@ class ResultFormat:
             if value is None:
                 continue
             text = str(value.value if isinstance(value, enum.Enum) else value)
-            if re.search("[\r\n\0]", text) or (line == "event" and text in _RESERVED_EVENTS):
+            is_reserved = line == "event" and (text in _RESERVED_EVENTS or text == self.error_event)
+            if is_reserved or re.search("[\r\n\0]", text):
                 raise ValueError(
                     f"the {line} {text!r:.100} has a line break or NUL, or is a name that rpcfw sends"
                 )
