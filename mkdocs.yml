@@ -84,6 +84,7 @@ nav:
           - guide/http-streams.md
           - guide/http-deployment.md
           - guide/openapi.md
+          - guide/typescript.md
           - guide/grpc.md
           - guide/grpc-clients.md
           - guide/grpc-gateway.md

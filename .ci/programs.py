@@ -42,10 +42,12 @@ PACKAGES = {
 """The Debian packages that provide each program, or each file with an absolute path."""
 NPM_PACKAGES = [
     "@bufbuild/protobuf@2.17.0",
+    "@bufbuild/protoc-gen-es@2.17.0",
     "@connectrpc/connect@2.3.2",
     "@connectrpc/connect-web@2.3.2",
     "@grpc/grpc-js@1.14.7",
     "@grpc/proto-loader@0.8.1",
+    "@hey-api/openapi-ts@0.99.0",
     "@modelcontextprotocol/client@2.6.0",
     "@modelcontextprotocol/conformance@0.1.16",
     "@modelcontextprotocol/sdk@1.32.3",
@@ -62,7 +64,7 @@ CONDA_PACKAGES = ["consul=1.7.3", "grpcurl=1.9.3", "kubernetes-server=1.34"]
 GLIBC_PACKAGES = ["sysroot_linux-64=2.39", "libstdcxx"]
 """The libraries for protobuf's conformance runner, which requires a newer glibc than Debian 12 has."""
 NODE_PACKAGES = ["nodejs=26"]
-"""The Node.js for MCP's conformance suite, which requires a newer one than Debian 12 has."""
+"""The Node.js for MCP's conformance suite and the TypeScript generators. The one in Debian 12 is too old."""
 PYPI_PACKAGES = ["openapi-python-client==0.29.1"]
 """The Python programs that get their own environment, because they would hold back Typer and httpx."""
 GRPC_VERSION = "1.51.1"

@@ -5,7 +5,7 @@ Bash runs the lines of console blocks. `rpcfw run` and lines that end in `&` run
 ends; the page continues once they have printed the documented output.
 Output is compared if the page shows it. The working folder is new, and port 7000 is replaced with a free port.
 A group in `zeroconf://?group=NAME` gets a random suffix, so that concurrent runs do not discover each other's servers.
-`pip install -q -e .` is emulated, so that a page needs no network and leaves the environment unchanged.
+`pip install -q -e .` and `npm install` are emulated, so that a page needs no network and changes no environment.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from pathlib import Path
 
 from examples.ports import free_port
 from tests.docs.pages import ROOT, Block, blocks_of, matches
+from tests.tools import NODE_MODULES, TOOLS
 
 _PORTS = re.compile(r"(?:(?<=:)|(?<=clientPort=))7\d{3}\b")
 _ZEROCONF_GROUP = re.compile(r"zeroconf://\?group=\w+")
@@ -167,6 +168,8 @@ class Page:
                 await self._stop_server(signal.SIGINT, block, expected)
             elif command == "pip install -q -e .":
                 self._install_project()
+            elif command.startswith("npm install --silent "):
+                self._link_packages(block, command.split()[3:])
             elif re.match(r"rpcfw (?:run|registry)\b", command) and "serving" in expected:
                 await self._start_server(block, command, expected)
             elif re.search(r"&( done)?$", command):
@@ -193,6 +196,16 @@ class Page:
         importlib.invalidate_caches()
         paths = [str(self._folder), self._environ.get("PYTHONPATH", "")]
         self._environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+
+    def _link_packages(self, block: Block, packages: list[str]) -> None:
+        """Make the npm packages and the Node.js from `make servers` available to all later blocks."""
+        for package in packages:
+            if not (NODE_MODULES / re.sub(r"@\d+$", "", package)).exists():
+                raise Mismatch(f"{self._at(block)}: {package} is not installed; run `make servers`")
+        if not (self._folder / "node_modules").exists():
+            (self._folder / "node_modules").symlink_to(NODE_MODULES)
+            self._environ["PATH"] = os.pathsep.join([str(TOOLS / "node/bin"), self._environ["PATH"]])
+            self._environ["npm_config_offline"] = "true"
 
     async def _command(self, command: str) -> str:
         where = self._folder / ".cwd"

@@ -34,6 +34,7 @@ _INTEGRATION = {
     "events.md",
     "observability.md",
     "threads-and-processes.md",
+    "typescript.md",
     "web-frameworks.md",
     "without-asyncio.md",
 }
