@@ -18,6 +18,13 @@ class OutOfStock(Exception):
     skus: list[str]
 
 
+@dataclasses.dataclass
+class Entry:
+    line: int
+    order: str
+    server: int
+
+
 async def count_after_pause(pause_s, chunks):
     await anext(chunks)
     await asyncio.sleep(pause_s)
@@ -27,6 +34,11 @@ async def count_after_pause(pause_s, chunks):
 def write_to_ledger(order):
     with open(LEDGER, "a") as ledger:
         ledger.write(f"{order} {os.getpid()}\n")
+
+
+def read_ledger():
+    with open(LEDGER) as ledger:
+        return [line.split()[0] for line in ledger if line.endswith("\n")]
 
 
 @rpcfw.service("shop.Orders")
@@ -57,6 +69,24 @@ class Orders:
 
     async def upload_with_pause(self, pause_s: float, chunks: AsyncIterator[bytes]) -> int:
         return await count_after_pause(pause_s, chunks)
+
+    @rpcfw.http.get("/", media_type="text/html")
+    async def page(self) -> str:
+        return '<link rel="icon" href="data:,">Orders'
+
+    @rpcfw.http.get("/ledger")
+    @rpcfw.resumable(after="line")
+    async def follow(self, after: int | None = None) -> AsyncIterator[Entry]:
+        """Send the new orders in the ledger, with this server's process ID. The order "closed" ends the feed."""
+        if after is None:
+            after = rpcfw.start_after(len(read_ledger()))
+        while True:
+            for order in read_ledger()[after:]:
+                if order == "closed":
+                    raise rpcfw.RpcError(rpcfw.Code.NOT_FOUND, "the ledger is closed")
+                after += 1
+                yield Entry(after, order, os.getpid())
+            await asyncio.sleep(0.02)
 
     async def caller(self) -> str:
         return f"{rpcfw.http.current_request().scheme}://{rpcfw.current_call().peer}"
