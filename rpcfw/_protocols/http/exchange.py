@@ -171,9 +171,12 @@ class Exchange(abc.ABC):
     def abort(self) -> None:
         """End the response so that the client can detect that it is incomplete."""
 
-    @abc.abstractmethod
     def interrupt(self) -> None:
-        """Like `abort`, for a stream that the client will resume. Only a client that has stopped reading loses data."""
+        """Like `abort`, for a stream that the client will resume. This is no failure, and the client needs the head."""
+        self.abort()
+
+    def disconnect_subscriber(self) -> None:  # noqa: B027  # an ASGI application cannot close a connection
+        """Close the connection if its client has not read a subscription that a shutdown has ended."""
 
     @abc.abstractmethod
     async def drain(self) -> None:

@@ -286,6 +286,37 @@ async def test_a_drain_leaves_the_response_incomplete_and_logs_no_traceback(way,
     assert [record.message for record in caplog.records if record.exc_info] == []
 
 
+@rpcfw.service
+class Flood:
+    sent = 0
+
+    @http.get("/flood")
+    @resumable
+    async def follow(self, after: str = "") -> AsyncIterator[Note]:
+        while True:
+            self.sent += 1
+            yield Note("x" * 100_000)
+
+
+@pytest.mark.parametrize(
+    ("way", "accept"),
+    [("1.1", "text/event-stream"), ("1.1", "application/x-ndjson"), ("2", "text/event-stream")],
+)
+async def test_a_subscriber_that_has_stopped_reading_does_not_hold_the_drain(way, accept):
+    flood, api = Flood(), http.Http()
+    async with (
+        rpcfw.serve(flood, protocols=[api, Grpc()] if way == "2" else [api], grace_s=0) as server,
+        client_for(api.endpoints[0], way) as web,
+        web.stream("GET", "/flood", headers={"accept": accept}),
+        asyncio.timeout(30),
+    ):
+        sent = 0
+        while sent < flood.sent:  # until all buffers are full
+            sent = flood.sent
+            await asyncio.sleep(0.02)
+        await server.drain(grace_s=3600)
+
+
 async def test_an_item_cannot_have_the_name_of_the_final_error(web, caplog):
     named, _ = (await follow(web, "/notes?after=tea")).events
     assert named == {"id": '"tea"', "event": "tea", "data": '{"id":"tea"}'}
