@@ -21,7 +21,8 @@ class Failsafe:
     """Client middleware that returns a default value instead of raising `RpcError`.
 
     Declared errors are still raised, and a failed stream ends early. Each failure is logged as a warning, but frequent
-    repeats are only counted. Place this middleware before `Retry`, so that calls are retried first.
+    repeats are only counted. Place this middleware before `Retry`, so that calls are retried first. Resumable
+    subscriptions are not affected.
 
     Args:
         result: The value to return for a failed call, or a function that takes the call and the error and returns that
@@ -43,6 +44,8 @@ class Failsafe:
 
         async def failsafe(call: Call) -> Any:
             streams_out = call.method.kind.streams_out
+            if streams_out and call.method._is_resumable:  # the stub needs the error to resume
+                return await handler(call)
             try:
                 result = await handler(call)
             except RpcError as error:

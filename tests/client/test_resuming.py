@@ -17,6 +17,7 @@ from rpcfw.auth import BearerToken, Login, Principal, StaticTokens
 from rpcfw.breaker import ConsecutiveFailures
 from rpcfw.config import TrafficRules
 from rpcfw.grpc import Grpc
+from rpcfw.middleware import Failsafe
 from rpcfw.registry import MemoryRegistry
 from rpcfw.transport import MemoryTransport
 from tests.support.harness import QUIET, limits
@@ -222,6 +223,14 @@ async def test_a_declared_error_ends_the_subscription(url):
 async def test_other_errors_of_the_handler_end_the_subscription(code):
     async with running(Feed([1, RpcError(code, "no")])) as stub:
         assert (await error_of(stub.follow(0))).code is code
+
+
+@virtual_time
+async def test_failsafe_neither_ends_a_subscription_nor_hides_its_last_error():
+    feed = Feed([1, lost()], [2, RpcError(Code.OUT_OF_RANGE, "deleted")])
+    async with running(feed, middleware=[Failsafe()]) as stub:
+        assert (await error_of(stub.follow(0))).code is Code.OUT_OF_RANGE
+    assert feed.cursors == [0, 1]
 
 
 @virtual_time
