@@ -491,3 +491,14 @@ async def test_a_stream_that_waits_long_for_the_servers_limit_logs_a_warning(url
         await reading
         await asyncio.sleep(60)
     assert caplog.text.count("limit of 2 concurrent calls") == caplog.text.count("max_streams") == warnings
+
+
+@both
+@pytest.mark.parametrize(("last", "warnings"), [("end", 0), (60.0, 1)])
+@virtual_time
+async def test_a_queued_stream_is_only_logged_once_the_queue_stops_moving(url, last, warnings, caplog):
+    feed = Feed(*[[2.0, "end"]] * 8, [last, "end"], ["end"])
+    network, small = Network(), limits(connection=ConnectionLimits(max_streams=1))
+    async with network.server(feed, limits=small), network.client(url) as client:
+        await asyncio.gather(*(ids_of(client.stub(Feed).watch()) for _ in range(10)))
+    assert caplog.text.count("max_streams") == warnings

@@ -14,7 +14,7 @@ from rpcfw.errors import Code, Origin, RpcError
 logger = get_logger("rpcfw")
 
 _WARN_AFTER_S = 5.0
-"""How long a stream waits before it is logged. Streams have no default timeout, so the wait may never end."""
+"""How long the queue stands still before a stream in it is logged. Without a timeout, its wait may never end."""
 
 
 class CallQueue:
@@ -37,6 +37,8 @@ class CallQueue:
         self._most = most
         self._waiting: OrderedDict[asyncio.Future[bool], Call] = OrderedDict()
         self._woken = 0  # calls that have left the queue, but whose tasks have not resumed yet
+        self._admitted = 0  # all calls that have left the queue for a free slot
+        self._checks: dict[asyncio.Future[bool], asyncio.TimerHandle] = {}  # one for each queued stream
         self.limit = 0
         self.cancelled = 0
 
@@ -67,9 +69,8 @@ class CallQueue:
             )
         place: asyncio.Future[bool] = self._loop.create_future()
         self._waiting[place] = call
-        warning = None
         if call.method.kind is not CallKind.UNARY:
-            warning = self._loop.call_later(_WARN_AFTER_S, self._warn, call)
+            self._check_later(place, call)
         try:
             async with asyncio.timeout_at(None if call.deadline == math.inf else call.deadline):
                 return await place
@@ -77,8 +78,8 @@ class CallQueue:
             what = "the deadline passed while this call was queued"
             raise self._error(Code.DEADLINE_EXCEEDED, call, what) from None
         finally:
-            if warning is not None:
-                warning.cancel()
+            if place in self._checks:
+                self._checks.pop(place).cancel()
             if place.done() and not place.cancelled():
                 self._woken -= 1
             self._waiting.pop(place, None)
@@ -91,6 +92,7 @@ class CallQueue:
         """Wake as many queued calls as the connection's limit on concurrent calls allows."""
         while self._waiting and self._free_slots() > 0:
             place, _ = self._waiting.popitem(last=False)
+            self._admitted += 1
             self._wake(place, may_begin=True)
 
     def turn_away(self, which: Callable[[Call], bool]) -> None:
@@ -114,8 +116,15 @@ class CallQueue:
     def _free_slots(self) -> int:
         return self.limit - len(self._calls) - self._woken
 
-    def _warn(self, call: Call) -> None:
-        what = f"this stream has been queued for {_WARN_AFTER_S:g} s"
+    def _check_later(self, place: asyncio.Future[bool], call: Call) -> None:
+        self._checks[place] = self._loop.call_later(_WARN_AFTER_S, self._check, place, call, self._admitted)
+
+    def _check(self, place: asyncio.Future[bool], call: Call, admitted: int) -> None:
+        """Log a queued stream, unless the queue has moved."""
+        if self._admitted > admitted:
+            self._check_later(place, call)
+            return
+        what = f"this stream is in a queue that has not moved for {_WARN_AFTER_S:g} s"
         message = self._error(Code.RESOURCE_EXHAUSTED, call, what).message
         counting_repeats(logger, self._peer).warning("%s", message)
 
