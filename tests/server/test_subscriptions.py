@@ -338,6 +338,29 @@ async def test_a_subscription_from_now_resumes_from_its_first_cursor(scheme, fee
 
 
 @each_protocol
+def test_a_shutdown_lets_a_new_subscription_send_its_first_cursor(scheme):
+    has_arrived = asyncio.Event()
+
+    class Querying(Working):
+        async def follow(self, after: int | None = None) -> AsyncIterator[Event]:
+            has_arrived.set()
+            await asyncio.sleep(0.1)
+            rpcfw.start_after(7)
+            await rpcfw.wait_for_shutdown()
+            yield Event(99)
+
+    async def scenario(simulation):
+        async with serve(Querying()) as old, rpcfw.connect(url_of(old, scheme)) as client:
+            reading = asyncio.create_task(rest_of(client.stub(Feed).follow()))
+            await has_arrived.wait()
+            await old.drain()
+            async with serve(FromNow(), listen=old.endpoint):
+                return await reading
+
+    assert simulate(scenario, seed=1) == ([8], None)
+
+
+@each_protocol
 @pytest.mark.usefixtures("no_backoff")
 async def test_items_that_a_thread_has_read_ahead_are_not_skipped(scheme):
     count = 3000
