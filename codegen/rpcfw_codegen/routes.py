@@ -102,6 +102,9 @@ def _successor(was: _Route, candidates: list[_Route]) -> _Found:
         )
     if (media_type := now.entry.get("media_type", "JSON")) != was.entry.get("media_type", "JSON"):
         yield "media type changed", "breaking", f"{was} now responds with {media_type}; use a new route"
+    if "cursor" in now.method and "cursor" not in was.method:
+        text = f"{was} now sends events instead of JSON lines by default, and errors as the event 'failure'"
+        yield "stream format changed", "breaking", f"{text}; add a new method with its own route"
     if now.owner != was.owner:
         was, now = _as_seen_over_http(was), _as_seen_over_http(now)
         changes = (*compare(was.service, now.service), *method_changes(was.service, now.service))

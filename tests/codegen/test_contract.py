@@ -569,3 +569,21 @@ def test_a_module_may_write_to_stdout_and_start_a_thread(save, project):
     )
     project.module("app.py", SERVABLE + effects)
     assert check("old.json", "app").findings == ()
+
+
+@pytest.mark.parametrize("route", ["", '@http.get("/feed")', '@http.get("/feed", event_name="id")'])
+def test_adding_a_cursor_breaks_the_callers_of_a_route(save, route):
+    source = f"""
+from collections.abc import AsyncIterator
+class Event(BaseModel):
+    id: int
+@rpcfw.service
+class Feed(Protocol):
+    {route}
+    def follow(self, after: int = 0) -> AsyncIterator[Event]: ...
+"""
+    save("old", source)
+    save("new", source.replace("def", '@rpcfw.resumable(after="id")\n    def'))
+    expected = {("stream format changed", "BREAKING")} if route else set()
+    assert found() - {("cursor added", "safe")} == expected
+    assert found("new", "new") == set()
