@@ -3,9 +3,11 @@
 import asyncio
 import contextlib
 import dataclasses
+import decimal
 import json
 import re
 import socket
+import uuid
 from collections.abc import AsyncIterator
 from typing import Annotated
 
@@ -197,6 +199,31 @@ async def test_any_string_is_a_cursor(web):
         headers = EVENTS | {"last-event-id": note["id"]}
         async with web.stream("POST", "/Feed/echo", json={"after": "x"}, headers=headers) as response:
             assert (await receive(response)).events == [note, END]
+
+
+@pytest.mark.parametrize(
+    ("declared", "item"),
+    [
+        (Event, Event(decimal.Decimal(7))),
+        (Event, Event("7")),
+        (Event, {"id": 7}),
+        (Note, Note(uuid.UUID(int=7))),
+    ],
+)
+async def test_the_id_is_the_cursor_as_the_item_sends_it(declared, item):
+    @rpcfw.service
+    class Rows:
+        @http.get("/rows")
+        @resumable
+        async def follow(
+            self, after: (int if declared is Event else str) | None = None
+        ) -> AsyncIterator[declared]:
+            yield item
+
+    async with rpcfw.serve(Rows(), protocols=[api := http.Http()]), client_for(api.endpoints[0]) as web:
+        row, *_ = (await follow(web, "/rows")).events
+        assert row["data"] == f'{{"id":{row["id"]}}}'
+        assert (await follow(web, "/rows", row["id"])).events == [row, END]
 
 
 async def test_json_lines_keep_their_format_and_their_errors(web):

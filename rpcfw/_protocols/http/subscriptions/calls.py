@@ -9,6 +9,8 @@ import json
 import math
 from typing import Any, Final
 
+import msgspec
+
 from rpcfw._core.codec import MessageError
 from rpcfw._core.interface.resumable import NO_CURSOR
 from rpcfw._core.runtime.rng import new_rng
@@ -69,7 +71,15 @@ class ResumableCall(HttpCall, eq=False):
     def _frame(self, item: Any) -> bytes:
         event = self.codec.encode_event(item)
         self.has_items = True
-        return b"id: %b\n%b" % (_id_of(self.codec.cursor_of(item)), event)
+        return b"id: %b\n%b" % (_id_of(self._cursor_of(item)), event)
+
+    def _cursor_of(self, item: Any) -> object:
+        """Return an item's cursor as its declared type. A database may supply a UUID for `str`, or a Decimal for `int`."""
+        cursor = self.codec.cursor_of(item)
+        if isinstance(cursor, self.codec.cursor_type):
+            return cursor
+        plain = msgspec.to_builtins(cursor, builtin_types=[bytes])  # base64 would be another cursor
+        return msgspec.convert(plain, self.codec.cursor_type, strict=False)
 
     def _start_stream(self) -> None:
         if not self.exchange.started:
