@@ -2,11 +2,13 @@
 
 An EventSource reconnects after every response with status 200, and sends the last ID that it has received. It gives up
 after any other status. So the ID holds all of a subscription's state. It is a cursor as JSON, `null` if the stream has
-begun without a cursor, or `end` if the subscription is over.
+begun without a cursor, or `end` if the subscription is over. As JSON, any string is one line of ASCII that differs from
+those two.
 """
 
 import json
 import math
+from json.encoder import encode_basestring_ascii
 from typing import Any, Final
 
 import msgspec
@@ -57,7 +59,7 @@ class ResumableCall(HttpCall, eq=False):
             except MessageError as error:
                 message = f"{method.path}: Last-Event-ID must be the unchanged ID of an event; {error}"
                 raise RpcError(Code.INVALID_ARGUMENT, message, {"field": "Last-Event-ID"}) from None
-        self.first_id = _id_of(arguments[index])
+        self.first_id = json.dumps(arguments[index]).encode()
         return tuple(arguments)
 
     def announce_cursor(self, cursor: bytes) -> None:
@@ -69,12 +71,19 @@ class ResumableCall(HttpCall, eq=False):
         self._start_stream()
 
     def _frame(self, item: Any) -> bytes:
-        event = self.codec.encode_event(item)
+        codec = self.codec
+        event = codec.encode_event(item)
         self.has_items = True
-        return b"id: %b\n%b" % (_id_of(self._cursor_of(item)), event)
+        # For speed, an attribute of the declared type needs no further call.
+        cursor: Any = getattr(item, codec.cursor_field, None)
+        if type(cursor) is not codec.cursor_type:
+            cursor = self._cursor_of(item)
+        if codec.cursor_type is int:
+            return b"id: %d\n%b" % (cursor, event)
+        return b"id: %b\n%b" % (encode_basestring_ascii(cursor).encode(), event)
 
     def _cursor_of(self, item: Any) -> object:
-        """Return an item's cursor as its declared type. A database may supply a UUID for `str`, or a Decimal for `int`."""
+        """Return an item's cursor as its declared type. A database may supply a UUID or a Decimal instead."""
         cursor = self.codec.cursor_of(item)
         if isinstance(cursor, self.codec.cursor_type):
             return cursor
@@ -109,9 +118,8 @@ class ResumableCall(HttpCall, eq=False):
     def _interrupt(self, wait_s: object) -> None:
         """Send status 200 and an incomplete body. Clients other than EventSource take a complete body for the end."""
         if self.first_id == b"null":
-            self.first_id = (
-                b""  # if the stream has not opened yet, the client can begin again and miss nothing
-            )
+            # If the stream has not opened yet, the client can begin again and miss nothing.
+            self.first_id = b""
         self._start_stream()
         if isinstance(wait_s, int | float) and 0 < wait_s < math.inf:
             self.exchange.write(_retry_field(wait_s))
@@ -122,11 +130,6 @@ def _is_temporary(error: RpcError) -> bool:
     # An HttpError with RESOURCE_EXHAUSTED means that the request is too large, which a retry does not change.
     is_overload = error.code is Code.RESOURCE_EXHAUSTED and not isinstance(error, HttpError)
     return error.code is Code.UNAVAILABLE or (is_overload and error.executed is False)
-
-
-def _id_of(cursor: object) -> bytes:
-    """Return the event ID for a cursor. As JSON, any string is one line of ASCII that differs from `end` and `null`."""
-    return b"%d" % cursor if type(cursor) is int else json.dumps(cursor).encode()
 
 
 def _retry_field(wait_s: float) -> bytes:
