@@ -153,11 +153,12 @@ async def receive(response):
             body += chunk
         received.is_complete = True
     for block in body.decode().split("\n\n")[:-1]:
-        fields = dict(line.split(": ", 1) for line in re.split("[\r\n]", block) if line != ":")
-        received.last_id = fields.get("id", received.last_id)
+        fields = dict(line.partition(": ")[::2] for line in re.split("[\r\n]", block) if line != ":")
+        if "data" in fields:  # Firefox and Safari ignore the ID of any other block
+            received.last_id = fields.get("id", received.last_id)
         if "retry" in fields:
             received.retry_ms = int(fields.pop("retry"))
-        if "data" in fields:
+        if fields.get("data"):
             received.events.append(fields)
     return received
 

@@ -63,11 +63,11 @@ class ResumableCall(HttpCall, eq=False):
         return tuple(arguments)
 
     def announce_cursor(self, cursor: bytes) -> None:
-        """Set the ID of a stream that has no cursor yet. This sends no event, which Hey API would yield as an item."""
+        """Set the ID of a stream that has no cursor yet."""
         if self.first_id == b"null" and not self.has_items:
             self.first_id = cursor
             if self.exchange.started:
-                self.exchange.write(b"id: %b\n\n" % cursor)
+                self.exchange.write(_cursor_event(cursor))
         self._start_stream()
 
     def _frame(self, item: Any) -> bytes:
@@ -93,8 +93,8 @@ class ResumableCall(HttpCall, eq=False):
     def _start_stream(self) -> None:
         if not self.exchange.started:
             super()._start_stream()
-            id_line = b"id: %b\n" % self.first_id if self.first_id else b""
-            self.exchange.write(id_line + _retry_field(0))
+            event = _cursor_event(self.first_id) if self.first_id else b""
+            self.exchange.write(event + _retry_field(0))
 
     def _end_stream(self, last: bytes) -> None:
         super()._end_stream(b"id: end\n" + last)
@@ -130,6 +130,11 @@ def _is_temporary(error: RpcError) -> bool:
     # An HttpError with RESOURCE_EXHAUSTED means that the request is too large, which a retry does not change.
     is_overload = error.code is Code.RESOURCE_EXHAUSTED and not isinstance(error, HttpError)
     return error.code is Code.UNAVAILABLE or (is_overload and error.executed is False)
+
+
+def _cursor_event(cursor: bytes) -> bytes:
+    # Firefox and Safari ignore an ID without data. This field has no colon, so Hey API does not yield it as an item.
+    return b"id: %b\nevent: rpcfw-cursor\ndata\n\n" % cursor
 
 
 def _retry_field(wait_s: float) -> bytes:
