@@ -166,11 +166,13 @@ async def test_the_handlers_cursor_is_not_reply_metadata(url):
 
 
 @virtual_time
-async def test_the_handlers_cursor_replaces_an_argument_that_means_now():
-    feed = Feed([lambda: rpcfw.start_after(7), 1.0, lost()], ["end"])
+async def test_the_handler_cannot_move_the_cursor_from_which_a_caller_resumes(caplog):
+    empty, still_empty = ([lambda: rpcfw.start_after(0), 1.0, lost()] for _ in range(2))
+    feed = Feed(empty, still_empty, [lambda: rpcfw.start_after(2), 3, "end"])  # as after `if not after:`
     async with running(feed) as stub:
-        await ids_of(stub.follow(-1))
-    assert feed.cursors == [-1, 7]
+        assert (await error_of(stub.follow())).code is Code.UNKNOWN
+    assert feed.cursors == [None, 0, 0]
+    assert "only call it `if after is None`" in caplog.text
 
 
 @both

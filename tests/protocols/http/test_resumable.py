@@ -242,7 +242,7 @@ async def test_json_lines_keep_their_format_and_their_errors(web):
         ("steps=start,UNAVAILABLE", "7"),
         ("steps=pause,start,UNAVAILABLE", "7"),
         ("steps=item,start,UNAVAILABLE", "8"),
-        ("after=2&steps=start,UNAVAILABLE", "2"),
+        ("after=2&steps=UNAVAILABLE", "2"),
     ],
 )
 async def test_a_temporary_error_leaves_the_cursor_from_which_to_resume(web, query, last_id):
