@@ -258,6 +258,19 @@ async def test_a_stream_that_was_lost_without_a_cursor_fails_and_names_the_fix(w
     assert "start_after" in failure["message"]
 
 
+@pytest.mark.parametrize("last_id", ["4", "null"])
+async def test_a_temporary_error_before_the_arguments_are_read_repeats_the_last_id(last_id):
+    async def authenticate(_):
+        raise RpcError(Code.UNAVAILABLE, "the session store is down")
+
+    async with (
+        rpcfw.serve(Feed(), protocols=[api := http.Http()], middleware=[Login(authenticate)]),
+        client_for(api.endpoints[0]) as web,
+    ):
+        received = await follow(web, "/private", last_id, authorization="Bearer secret")
+    assert (received.status, received.is_complete, received.last_id) == (200, False, last_id)
+
+
 async def test_an_overloaded_server_asks_for_a_later_attempt(way):
     async with serving(way) as (url, _), client_for(url, way) as web:
         received = await follow(web, "/feed", "4", busy="30")

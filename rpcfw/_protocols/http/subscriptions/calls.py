@@ -93,7 +93,9 @@ class ResumableCall(HttpCall, eq=False):
     def _start_stream(self) -> None:
         if not self.exchange.started:
             super()._start_stream()
-            event = _cursor_event(self.first_id) if self.first_id else b""
+            # By the HTML standard, a client forgets its last ID unless the new response repeats it.
+            first_id = self.first_id or self._last_id.encode()
+            event = _cursor_event(first_id) if first_id else b""
             self.exchange.write(event + _retry_field(0))
 
     def _end_stream(self, last: bytes) -> None:
