@@ -38,8 +38,8 @@ from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import checks_of
 from rpcfw._core.interface.implementation.combined import implemented_class_spec
 from rpcfw._core.interface.markers import Guard, Marker, guards_in, is_service
-from rpcfw._core.interface.schema_file import document_of
 from rpcfw._core.interface.spec import ContractMarker
+from rpcfw._core.interface.versions.schema_file import document_of
 from rpcfw._core.text.module_files import locate
 from rpcfw._core.tree import Choice, Record, node_of
 from rpcfw.errors import InterfaceError

@@ -27,8 +27,8 @@ from typing import Any
 
 import rpcfw._core.interface
 from rpcfw._core.interface import Schema
-from rpcfw._core.interface.schema_file import SchemaFileError, read_document
 from rpcfw._core.interface.versions.compatibility import compare_all, is_numbered
+from rpcfw._core.interface.versions.schema_file import SchemaFileError, read_document
 from rpcfw._core.interface.versions.sides import SERVED, Sides, sides_of
 from rpcfw_codegen.dump import Sources, as_json
 from rpcfw_codegen.errors import CodegenError

@@ -192,7 +192,8 @@ ROWS = {
 }
 FOLLOW_UPS = {"step": ["compensate"], "reservation": ["confirm", "cancel"]}
 NOT_FOR_METHODS = {"around", "service", "replicated", "ProtoDescriptors"}
-ONLY_FOR_STREAMS = {"subscription"}  # see tests/client/cluster/test_nested_timeouts.py
+# See tests/client/cluster/test_nested_timeouts.py, and the tests of resumable subscriptions.
+ONLY_FOR_STREAMS = {"subscription", "resumable", "start_after"}
 COVERED_BY = {"method": "timeout_s", "AccessRule": "requires", "HttpRule": "Route"}
 
 

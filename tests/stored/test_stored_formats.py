@@ -17,7 +17,7 @@ import pytest
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import Schema, compare_all, service_schema, spec_of
 from rpcfw._core.interface.kinds import KINDS
-from rpcfw._core.interface.schema_file import FORMAT, SchemaFileError, document_of, read_document
+from rpcfw._core.interface.versions.schema_file import FORMAT, SchemaFileError, document_of, read_document
 from rpcfw.naming.replicated.machine import RegistryMachine
 from rpcfw.registry import Registration
 from rpcfw.registry.zeroconf.records import query_ports_in, registration_of, txt_of

@@ -9,7 +9,7 @@ from rpcfw._cli.output import CommandError, Exit, put, put_table, put_text, say,
 from rpcfw._cli.samples import callable_methods
 from rpcfw._cli.targets import TargetServers
 from rpcfw._core.interface import Schema
-from rpcfw._core.interface.schema_file import document_of
+from rpcfw._core.interface.versions.schema_file import document_of
 from rpcfw._core.text.method_names import declared_name
 from rpcfw._core.text.printable import as_line
 from rpcfw._protocols.native.client.channel import Channel

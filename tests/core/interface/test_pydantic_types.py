@@ -18,7 +18,7 @@ from typing_extensions import TypeAliasType
 
 import rpcfw
 from rpcfw._core.interface import Schema, schema_of, service_schema, spec_of
-from rpcfw._core.interface.schema_file import document_of, read_document
+from rpcfw._core.interface.versions.schema_file import document_of, read_document
 from rpcfw._core.tree import node_of
 from rpcfw._core.tree.unions import is_untagged
 from rpcfw.errors import InterfaceError

@@ -231,7 +231,7 @@ def test_an_interrupted_blocking_call_is_cancelled_before_the_caller_continues(
         threading.Event().wait(0.02)  # the loop is busy when the interrupt arrives
         await replies[0]
 
-    def interrupt(_: object) -> None:
+    def interrupt(*_: object) -> None:
         patch.undo()
         started.wait()
         raise KeyboardInterrupt
